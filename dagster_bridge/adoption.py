@@ -18,8 +18,8 @@ import dagster as dg
 import msgspec
 
 from comity.dagster_bridge.gate.gate import GateOptions, options_of
-from comity.dagster_bridge.gate.lake_tables import InLake
-from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
+from comity.dagster_bridge.gate.lake_tables import LakePartition
+from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, kept_by, place_of
 from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, asset_name
 from comity.dagster_bridge.introspection.column_facts import column_notes
 from comity.dagster_bridge.introspection.export_detection import weak_signs
@@ -28,31 +28,31 @@ from comity.dagster_bridge.introspection.project_io_managers import AssetLoader
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import definitions_in
 from comity.dagster_bridge.projects.selection import ProjectError, selections_of
-from comity.node.client import NodeClient, OutputForm, PermittedOutput, ReadForm, StepAnswer, StepForm
-from comity.node.client.step_schemas import ColumnNoteForm, StepOutcome
-from comity.node.client.version_responses import AdoptedAsset, AdoptionReport, NotAdopted
+from comity.node.client import NodeClient, OutputSpec, PermittedOutput, ReadRequest, StepRequest, StepResponse
+from comity.node.client.step_schemas import ColumnAnnotationSpec, StepOutcome
+from comity.node.client.version_responses import AdoptedAsset, AdoptionReport, SkippedAsset
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.serialization.name_escaping import AssetName, asset_word
-from comity.steps.enforcement.checking import Result, require_within
+from comity.steps.enforcement.checking import TableToCheck, require_within
 from comity.steps.enforcement.column_names import any_case
 from comity.steps.engines.table import Table
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.lifecycle.errors import StepError
 from comity.steps.lifecycle.permit_requests import PERMITTED, decided, listed
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.node_access.preview_selection import preview_of
-from comity.steps.node_access.retrying_client import PatientClient
-from comity.steps.project_stores.stored_content import UNREAD, DataPlace, declared_content, with_shape
-from comity.steps.storage.interfaces import UNBOUND, FileError, MeasuredVersion, Slot
+from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.project_stores.stored_content import UNREAD, DataLocation, declared_content, with_shape
+from comity.steps.storage.interfaces import UNBOUND, AssetPartition, FileError, MeasuredVersion
 from comity.steps.tables.formats import UnhashableError, UnwritableError, pluralize
 
 WHY_CHARS: Final = 300
 """Characters of a reason that the project's own code gives."""
 
 
-class Wish(msgspec.Struct, frozen=True):
+class AdoptionOptions(msgspec.Struct, frozen=True):
     """The request of the command.
 
     `select` is as Dagster takes it, or names of assets. `file` or `module` holds the definitions.
@@ -69,20 +69,20 @@ class Wish(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class _Version:
+class _ExistingVersion:
     """One partition of an asset, with the content that it has now."""
 
     asset: str
     partition: str
     content: MeasuredVersion
-    notes: Sequence[ColumnNoteForm] = ()
-    lake: InLake | None = None
+    notes: Sequence[ColumnAnnotationSpec] = ()
+    lake: LakePartition | None = None
     table: DeclaredTable | None = None
     """Its table in an engine, which is checked and hashed once there is a permit."""
 
-    def output(self) -> OutputForm:
+    def output(self) -> OutputSpec:
         """The rows of a table that was compacted or changed keep their classes."""
-        return OutputForm(
+        return OutputSpec(
             self.asset,
             self.partition,
             column_notes=list(self.notes),
@@ -90,11 +90,11 @@ class _Version:
         )
 
 
-def _managed_content(manager: dg.IOManager, context: dg.InputContext) -> MeasuredVersion | InLake:
+def _managed_content(manager: dg.IOManager, context: dg.InputContext) -> MeasuredVersion | LakePartition:
     """The content of an input, instead of its value."""
-    if (lake := InLake.of(manager, context)) is not None:
+    if (lake := LakePartition.of(manager, context)) is not None:
         return lake
-    if isinstance(manager, BindsContent):
+    if isinstance(manager, VerifyingIOManager):
         return manager.kept(context)
     content, value = kept_by(manager, context)
     # The bytes of a file do not say which columns a table has. The permit may withhold some of them.
@@ -107,18 +107,18 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     Raises:
         ComityError: there is no such project or asset, or the node gives no answer.
     """
-    wish = msgspec.convert(values, Wish)
+    wish = msgspec.convert(values, AdoptionOptions)
     definitions, root = definitions_in(wish.file, wish.module, wish.search)
     options = options_of(definitions)
-    client = PatientClient(NodeClient.of_home(wish.home), wish.wait_s)
+    client = RetryingClient(NodeClient.of_home(wish.home), wish.wait_s)
     report = AdoptionReport(
         outcome="ungoverned", intent="", adopted=[], known=0, left_out=[], causes=[], needs=[]
     )
-    versions: list[_Version] = []
-    data: Mapping[str, DataPlace] = options.data if options is not None else {}
+    versions: list[_ExistingVersion] = []
+    data: Mapping[str, DataLocation] = options.data if options is not None else {}
     governed = read_governed_assets(Path(wish.home))
     for candidate in _candidates(definitions, wish.select, data, governed, client, say):
-        if not isinstance(candidate, _Version):
+        if not isinstance(candidate, _ExistingVersion):
             report["left_out"].append(candidate)
         elif _is_known(client, candidate):
             report["known"] += 1
@@ -129,7 +129,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     if len(versions) > ITEMS_MAX:
         raise ProjectError(f"Cannot adopt {len(versions):,} versions at once. Select at most {ITEMS_MAX:,}.")
     code = options.code if options is not None else measure_code(root)
-    form = StepForm(
+    form = StepRequest(
         orchestrator="comity",
         run=f"adopt-{uuid.uuid4()}",
         step="adopt",
@@ -143,21 +143,22 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         wait_s=wish.wait_s,
     )
 
-    def tell(_: StepAnswer, needs: str, left_s: float) -> None:
+    def tell(_: StepResponse, needs: str, left_s: float) -> None:
         say(f"waiting up to {left_s:.0f} s for {needs}")
 
     outcomes: set[StepOutcome] = set()
     signs = weak_signs(definitions)
     for purpose, group in _by_purpose(versions, wish, options).items():
         outputs = [
-            replace(out, has_reader=signs.has_reader(out.asset)) for out in map(_Version.output, group)
+            replace(out, has_reader=signs.has_reader(out.asset))
+            for out in map(_ExistingVersion.output, group)
         ]
         request = replace(form, outputs=outputs, purpose=purpose)
         suffix = f" for purpose {purpose}" if purpose else ""
         say(f"requesting a decision on {pluralize(len(group), 'version')}{suffix}")
         answer = decided(client, request, wish.wait_s, tell)
         try:
-            _record(Course(client, request, answer), group, report)
+            _record(StepLifecycle(client, request, answer), group, report)
         except StepError as exc:
             # The command has an exit status for each error of the node.
             raise exc.node_error or exc from None
@@ -171,20 +172,20 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     return report
 
 
-def _is_known(client: NodeClient, version: _Version) -> bool:
+def _is_known(client: NodeClient, version: _ExistingVersion) -> bool:
     """Whether a version is in lineage already, with the content that it has now."""
     content = version.content
-    known = client.read(ReadForm("", version.asset, content.digest, content.size, version.partition))
+    known = client.read(ReadRequest("", version.asset, content.digest, content.size, version.partition))
     if version.lake is not None and (earlier := version.lake.as_recorded(known.media_type)):
         return _is_known(client, replace(version, content=earlier, lake=None))
     return known.admitted and not known.unrecorded_in and (known.bound or content is UNBOUND)
 
 
 def _by_purpose(
-    versions: Iterable[_Version], wish: Wish, options: GateOptions | None
-) -> dict[str, list[_Version]]:
+    versions: Iterable[_ExistingVersion], wish: AdoptionOptions, options: GateOptions | None
+) -> dict[str, list[_ExistingVersion]]:
     """The versions by the purpose of their assets. A statement has one purpose."""
-    groups: dict[str, list[_Version]] = {}
+    groups: dict[str, list[_ExistingVersion]] = {}
     for version in versions:
         purpose = options.purpose.nearest([version.asset]) if options is not None else ""
         groups.setdefault(wish.purpose or purpose, []).append(version)
@@ -198,7 +199,7 @@ def _candidates(
     governed: GovernedAssets | None,
     client: NodeClient,
     say: Callable[[str], None],
-) -> Iterator[_Version | NotAdopted]:
+) -> Iterator[_ExistingVersion | SkippedAsset]:
     """Yield each version that a selection names, or why an asset has none."""
     graph = definitions.resolve_asset_graph()
     chosen = {key for _, named in selections_of(graph, select) for key in named}
@@ -210,14 +211,14 @@ def _candidates(
             shown, node = key.to_user_string(), graph.get(key)
             if ASSET_KEY in node.metadata:
                 why = "it belongs to a partner, who provides its lineage"
-                yield NotAdopted(asset=shown, partitions=0, why=why)
+                yield SkippedAsset(asset=shown, partitions=0, why=why)
                 continue
             if governed is not None and governed.observes([asset_name(key, node.metadata)]):
                 why = (
                     "It is in audit mode. To enforce its policy first, run: comity audit-mode end"
                     f" {asset_word(shown)}"
                 )
-                yield NotAdopted(asset=shown, partitions=0, why=why)
+                yield SkippedAsset(asset=shown, partitions=0, why=why)
                 continue
             say(f"inspecting {shown} ({number} of {len(keys)})")
             place = place_of("/".join(key.path), node.metadata, data)
@@ -225,7 +226,7 @@ def _candidates(
             table = DeclaredTable(definitions, node, place) if isinstance(place, Table) else None
             if table is not None and not table.keeps_asset():
                 table = place = None
-            content_of: Callable[[str], MeasuredVersion | InLake] = partial(
+            content_of: Callable[[str], MeasuredVersion | LakePartition] = partial(
                 _partition_content, finder, node.assets_def, key, place
             )
             if table is not None:
@@ -236,14 +237,14 @@ def _candidates(
             ):
                 yield (
                     replace(candidate, notes=notes, table=table)
-                    if isinstance(candidate, _Version)
+                    if isinstance(candidate, _ExistingVersion)
                     else candidate
                 )
 
 
 def _recorded_as(client: NodeClient, asset: str, partition: str) -> str:
     """The media type of the newest version, if it has a digest."""
-    return client.read(ReadForm("", asset, UNBOUND.digest, 0, partition)).media_type
+    return client.read(ReadRequest("", asset, UNBOUND.digest, 0, partition)).media_type
 
 
 def _partitions(
@@ -261,9 +262,9 @@ def _partition_content(
     finder: AssetLoader,
     assets: dg.AssetsDefinition,
     key: dg.AssetKey,
-    place: DataPlace | None,
+    place: DataLocation | None,
     partition: str,
-) -> MeasuredVersion | InLake:
+) -> MeasuredVersion | LakePartition:
     """The content in the declared place, or else as the IO manager keeps it. `UNBOUND` if there is no value."""
     if place is not None:
         return declared_content(place, partition)[0]
@@ -278,10 +279,10 @@ def _versions(
     name: str,
     shown: str,
     partitions: Sequence[str],
-    content_of: Callable[[str], MeasuredVersion | InLake],
+    content_of: Callable[[str], MeasuredVersion | LakePartition],
     *,
     is_made_here: bool,
-) -> Iterator[_Version | NotAdopted]:
+) -> Iterator[_ExistingVersion | SkippedAsset]:
     """Yield the version of each partition that has data, then one entry for all that have none.
 
     An error while reading means that there are no data if the project makes the asset. An external asset then gets
@@ -298,23 +299,23 @@ def _versions(
                 missing, why = missing + 1, f"no data was found: {type(exc).__name__}: {exc}"[:WHY_CHARS]
                 continue
             content = UNBOUND
-        lake, content = (content, content.content) if isinstance(content, InLake) else (None, content)
+        lake, content = (content, content.content) if isinstance(content, LakePartition) else (None, content)
         if partition and content.bound_by == "table" and not content.rows:
             missing, why = missing + 1, "the table contains no rows for the partition"
             continue
-        yield _Version(name, partition, content, lake=lake)
+        yield _ExistingVersion(name, partition, content, lake=lake)
     if missing:
-        yield NotAdopted(asset=shown, partitions=missing, why=why)
+        yield SkippedAsset(asset=shown, partitions=missing, why=why)
 
 
-def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport) -> None:
+def _record(course: StepLifecycle, versions: Sequence[_ExistingVersion], report: AdoptionReport) -> None:
     """Record what the permit allows, and say in the report what became of each asset."""
     answer = course.answer
     report["outcome"], report["intent"] = answer.outcome, answer.intent
     report["causes"] += msgspec.to_builtins(list(answer.causes))
     report["needs"] += msgspec.to_builtins(list(answer.needs))
     outputs: list[PermittedOutput] = []
-    contents: dict[str, dict[Slot, MeasuredVersion]] = {}
+    contents: dict[str, dict[AssetPartition, MeasuredVersion]] = {}
     refused: dict[str, list[str]] = {}
     for version in versions:
         try:
@@ -323,12 +324,14 @@ def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport
             refused.setdefault(version.asset, []).append(str(exc))
         else:
             outputs.append(output)
-            contents.setdefault(version.asset, {})[Slot((version.asset,), version.partition)] = content
+            contents.setdefault(version.asset, {})[AssetPartition((version.asset,), version.partition)] = (
+                content
+            )
     if outputs:
         course.start(outputs, has_read=False)
     for version in versions:
         # Its rows are compared with keys and lists, which the node gives at the start.
-        by_slot, slot = contents.get(version.asset, {}), Slot((version.asset,), version.partition)
+        by_slot, slot = contents.get(version.asset, {}), AssetPartition((version.asset,), version.partition)
         try:
             if version.lake is not None and slot in by_slot:
                 by_slot[slot] = version.lake.adopted(course, version.asset, version.partition)
@@ -341,7 +344,8 @@ def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport
         entry = AdoptedAsset(asset=asset, partitions=len(by_slot), content="bound" if bound else "not bound")
         report["adopted"].append(entry)
     report["left_out"] += [
-        NotAdopted(asset=asset, partitions=len(reasons), why=reasons[0]) for asset, reasons in refused.items()
+        SkippedAsset(asset=asset, partitions=len(reasons), why=reasons[0])
+        for asset, reasons in refused.items()
     ]
 
 
@@ -349,7 +353,7 @@ class _NotAdoptableError(Exception):
     """Says why a version may not enter lineage as it is."""
 
 
-def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, MeasuredVersion]:
+def _adoptable(course: StepLifecycle, version: _ExistingVersion) -> tuple[PermittedOutput, MeasuredVersion]:
     """The permit of a version, and its content with the columns as its record names them.
 
     Raises `_NotAdoptableError` if the version is not permitted, is sealed, exceeds its permit, or lacks a digest that
@@ -378,7 +382,9 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
         except (FileError, ConfigError) as exc:
             raise _NotAdoptableError(str(exc)) from exc
     try:
-        columns = require_within(Result(version.content.columns, folded=any_case, what="The table"), output)
+        columns = require_within(
+            TableToCheck(version.content.columns, folded=any_case, what="The table"), output
+        )
     except UnwritableError as exc:
         raise _NotAdoptableError(f"{exc.problem} Materialize the asset again.") from exc
     if version.content is UNBOUND and not answer.records_unbound:

@@ -65,7 +65,7 @@ def pace_taken(nodes: int) -> float:
     return 2 / interval_s(nodes)
 
 
-class RateLimit:
+class RateLimiter:
     """A token bucket for each author or forwarder. `clock` gives monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float], burst: int = BURST) -> None:
@@ -83,7 +83,7 @@ class RateLimit:
         return taken
 
 
-class Listener:
+class GossipInbox:
     """The receiving side of the gossip port, which all adapters share."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from comity.gossip.gossip import RateLimit
+from comity.gossip.gossip import RateLimiter
 from comity.gossip.transport import PEERS_MAX
 
 HANDSHAKES_PER_S: Final = 2
@@ -29,13 +29,13 @@ SOURCES_MAX: Final = 16_384
 """Addresses whose tries are counted, in about 2 MB. With more, the counting begins anew."""
 
 
-class HandshakeGate:
+class HandshakeRateLimiter:
     """The rates of one node's handshakes. `clock` gives monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._classes = RateLimit(clock, HANDSHAKES_BURST)
-        self._members: dict[str, RateLimit] = {}
+        self._classes = RateLimiter(clock, HANDSHAKES_BURST)
+        self._members: dict[str, RateLimiter] = {}
         self._tries = Counter[str]()
         self._until = 0.0
 
@@ -58,7 +58,7 @@ class HandshakeGate:
     def note_member(self, address: str) -> None:
         """Note that a member has proved its key from this address. The address gets a whole burst again."""
         self._members.pop(_source(address), None)
-        self._members[_source(address)] = RateLimit(self._clock, HANDSHAKES_BURST)
+        self._members[_source(address)] = RateLimiter(self._clock, HANDSHAKES_BURST)
         if len(self._members) > PEERS_MAX:
             del self._members[next(iter(self._members))]
 

@@ -12,7 +12,7 @@ import trio
 
 from comity.protocol.errors import TransportError
 
-Connect: TypeAlias = Callable[[str, int], Awaitable[trio.SocketStream]]
+TcpConnector: TypeAlias = Callable[[str, int], Awaitable[trio.SocketStream]]
 """Opens a connection to a host and a port. It raises `OSError` or `ProxyError`."""
 
 PROXY_S: Final = 9.0
@@ -90,7 +90,7 @@ async def tunnel(
     raise ProxyError(f"{name} returned status {status} when connecting to {place}: {meaning}")
 
 
-async def direct_or_proxied(proxied: Connect, host: str, port: int) -> trio.SocketStream:
+async def direct_or_proxied(proxied: TcpConnector, host: str, port: int) -> trio.SocketStream:
     """Connect directly, and also through a proxy if that fails or is slow. The first connection is taken.
 
     Raises:
@@ -99,7 +99,7 @@ async def direct_or_proxied(proxied: Connect, host: str, port: int) -> trio.Sock
     opened: list[trio.SocketStream] = []
     failed, problem = trio.Event(), "the proxy did not respond"
 
-    async def attempt(connect: Connect) -> None:
+    async def attempt(connect: TcpConnector) -> None:
         nonlocal problem
         try:
             opened.append(await connect(host, port))

@@ -14,34 +14,34 @@ from typing import Protocol, TypeAlias
 import trio
 from nacl.signing import SigningKey
 
-from comity.gossip.transport import Fault, PeerName
+from comity.gossip.transport import ConnectionFault, PeerName
 from comity.protocol.errors import TransportError
 
-GuestHandler: TypeAlias = Callable[[bytes], Awaitable[bytes]]
+InviteeHandler: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 """Answers one request of a guest. A request can come twice, if a connection ended before its answer."""
 
 
-class VisitError(TransportError):
+class InviteeRequestError(TransportError):
     """A guest got no answer. `fault` is `UNREACHABLE`, `OTHER_KEY` or `TURNED_AWAY`."""
 
-    def __init__(self, fault: Fault, detail: str) -> None:
+    def __init__(self, fault: ConnectionFault, detail: str) -> None:
         super().__init__(detail)
         self.fault = fault
 
 
-class Ask(Protocol):
+class InviteeRequestSender(Protocol):
     """Sends one request of a guest, and returns the answer. It raises `VisitError`."""
 
     async def __call__(self, payload: bytes, *, timeout_s: float) -> bytes: ...
 
 
-class Receiver(Protocol):
+class InviteeServer(Protocol):
     """A transport that can receive guests."""
 
     async def receive(
         self,
         guest_key: bytes,
-        handler: GuestHandler,
+        handler: InviteeHandler,
         via: PeerName | None = None,
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,

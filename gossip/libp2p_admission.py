@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from libp2p.pubsub.pb import rpc_pb2
 
-from comity.gossip.gossip import RateLimit, pace_taken
+from comity.gossip.gossip import RateLimiter, pace_taken
 from comity.gossip.libp2p_host import PeerId
 from comity.gossip.transport import PeerName
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
@@ -32,7 +32,7 @@ SEEN_NS: Final = 120_000_000_000
 """How long GossipSub remembers a message, in nanoseconds. The numbers of messages are nanoseconds, too."""
 
 
-class PeerNames(Protocol):
+class PeerDirectory(Protocol):
     """The names of the peers and the number of nodes, as the transport knows them."""
 
     def name_of(self, peer_id: PeerId) -> PeerName | None: ...
@@ -46,11 +46,11 @@ class MessageAdmission:
     normal work each message comes from several peers. `clock` gives monotonic seconds.
     """
 
-    def __init__(self, topic: str, members: PeerNames, clock: Callable[[], float]) -> None:
+    def __init__(self, topic: str, members: PeerDirectory, clock: Callable[[], float]) -> None:
         self._topic = topic
         self._members = members
-        self._forwarders = RateLimit(clock, FORWARDED_BURST)
-        self._authors = RateLimit(clock)
+        self._forwarders = RateLimiter(clock, FORWARDED_BURST)
+        self._authors = RateLimiter(clock)
         self._newest: dict[bytes, int] = {}
 
     def well_formed(self, msg: rpc_pb2.Message) -> bool:

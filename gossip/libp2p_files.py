@@ -29,7 +29,13 @@ from comity.gossip.libp2p_host import (
 )
 from comity.gossip.libp2p_relay import UnknownProtocolError, open_stream
 from comity.gossip.streams import RequestStream
-from comity.gossip.transport import FILE_REQUESTS_MAX, Bounds, PeerName, Reason, RequestError
+from comity.gossip.transport import (
+    FILE_REQUESTS_MAX,
+    ConnectionLimits,
+    PeerName,
+    RequestError,
+    RequestFailureReason,
+)
 from comity.protocol.errors import TransportError
 
 FILES: Final = TProtocol("/comity/files/1.0.0")
@@ -116,7 +122,7 @@ class PacedStream(MuxedByteStream):
 
 
 @dataclass
-class _Opening:
+class _FileStreamState:
     """One stream, from the wish for it to its end. `outcome` holds when `done` is set."""
 
     outcome: RequestStream | RequestError
@@ -124,7 +130,7 @@ class _Opening:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
-class FileRequests:
+class FileRequestClient:
     """Our requests for files to one peer in one coalition.
 
     Args:
@@ -136,14 +142,14 @@ class FileRequests:
         self,
         peer: PeerName,
         coalition: bytes,
-        bounds: Bounds,
+        bounds: ConnectionLimits,
         nursery: trio.Nursery,
         route: Callable[[], Awaitable[tuple[INetConn | None, PeerName]]],
     ) -> None:
         self._peer, self._coalition, self._bounds = peer, coalition, bounds
         self._nursery, self._route = nursery, route
         self._places = trio.Semaphore(FILE_REQUESTS_MAX)
-        self._streams: dict[bool, _Opening] = {}
+        self._streams: dict[bool, _FileStreamState] = {}
         self._timeouts: dict[trio.CancelScope, float] = {}
         self._prolonged = -math.inf
 
@@ -160,7 +166,7 @@ class FileRequests:
         if not self._timeouts:
             while self._streams:
                 self._streams.popitem()[1].scope.cancel()
-        raise RequestError(Reason.TIMEOUT, self._peer, f"no data received for {timeout_s:g} s")
+        raise RequestError(RequestFailureReason.TIMEOUT, self._peer, f"no data received for {timeout_s:g} s")
 
     def _prolong(self) -> None:
         now = trio.current_time()
@@ -171,9 +177,9 @@ class FileRequests:
 
     async def _stream(self, *, relayed: bool) -> RequestStream:
         if self._nursery.cancel_scope.cancel_called:
-            raise RequestError(Reason.CLOSED, self._peer)
+            raise RequestError(RequestFailureReason.CLOSED, self._peer)
         if relayed not in self._streams:
-            self._streams[relayed] = _Opening(RequestError(Reason.CLOSED, self._peer))
+            self._streams[relayed] = _FileStreamState(RequestError(RequestFailureReason.CLOSED, self._peer))
             self._nursery.start_soon(self._carry, self._streams[relayed])
         opening = self._streams[relayed]
         await opening.done.wait()
@@ -182,7 +188,7 @@ class FileRequests:
             raise RequestError(outcome.reason, self._peer, outcome.detail, relay=outcome.relay)
         return outcome
 
-    async def _carry(self, opening: _Opening) -> None:
+    async def _carry(self, opening: _FileStreamState) -> None:
         """Open a stream, and carry requests until it ends. No single request can cancel this halfway."""
         pipe: PacedStream | None = None
         try:
@@ -197,10 +203,12 @@ class FileRequests:
             opening.outcome = exc
         except UnknownProtocolError:
             opening.outcome = RequestError(
-                Reason.UNSUPPORTED, self._peer, "the peer's version of Comity does not support file transfers"
+                RequestFailureReason.UNSUPPORTED,
+                self._peer,
+                "the peer's version of Comity does not support file transfers",
             )
         except TransportError as exc:
-            opening.outcome = RequestError(Reason.UNREACHABLE, self._peer, str(exc))
+            opening.outcome = RequestError(RequestFailureReason.UNREACHABLE, self._peer, str(exc))
         finally:
             self._streams = {key: other for key, other in self._streams.items() if other is not opening}
             opening.done.set()
@@ -210,6 +218,8 @@ class FileRequests:
     async def _name_coalition(self, pipe: PacedStream, relay: PeerName) -> None:
         reply = await pipe.exchange(self._coalition, len(ACCEPTED))
         if reply == UNWILLING:
-            raise RequestError(Reason.RELAY_UNWILLING, self._peer, "reported by the peer", relay=relay)
+            raise RequestError(
+                RequestFailureReason.RELAY_UNWILLING, self._peer, "reported by the peer", relay=relay
+            )
         if reply != ACCEPTED:
             raise TransportError("the peer did not accept the file transfer stream")

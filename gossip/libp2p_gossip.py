@@ -26,8 +26,8 @@ from libp2p.pubsub.pubsub import Pubsub
 from libp2p.pubsub.utils import safe_bytes_from_hex
 from libp2p.tools.anyio_service import background_trio_service
 
-from comity.gossip.gossip import GossipMessage, Listener, RateLimit, topic_of
-from comity.gossip.libp2p_admission import SEQUENCE_BYTES, MessageAdmission, PeerNames
+from comity.gossip.gossip import GossipInbox, GossipMessage, RateLimiter, topic_of
+from comity.gossip.libp2p_admission import SEQUENCE_BYTES, MessageAdmission, PeerDirectory
 from comity.gossip.libp2p_coalitions import GossipHost
 from comity.gossip.libp2p_host import RESET_S, MembersSwarm, PeerId, foreign_errors
 from comity.protocol.errors import LocalProtocolError, TransportError
@@ -58,10 +58,10 @@ AGAIN_S: Final = 5.0
 """The pause before GossipSub is restarted after a failure."""
 
 _log = logging.getLogger(__name__)
-Part = TypeVar("Part", rpc_pb2.ControlIHave, rpc_pb2.ControlGraft, rpc_pb2.ControlPrune)
+ControlEntry = TypeVar("ControlEntry", rpc_pb2.ControlIHave, rpc_pb2.ControlGraft, rpc_pb2.ControlPrune)
 
 
-class Members(PeerNames, Protocol):
+class ConnectedPeerDirectory(PeerDirectory, Protocol):
     """The connected peers, by their node names and their libp2p names, as the transport knows them."""
 
     def ids_connected(self) -> frozenset[PeerId]: ...
@@ -96,8 +96,8 @@ class OneTopicRouter(GossipSub):
             eclipse_protection_enabled=False,
         )
         self._topic = topic
-        self._controls = RateLimit(trio.current_time)
-        self._answers = RateLimit(trio.current_time, IDS_MAX)
+        self._controls = RateLimiter(trio.current_time)
+        self._answers = RateLimiter(trio.current_time, IDS_MAX)
 
     async def handle_rpc(self, rpc: rpc_pb2.RPC, sender_peer_id: PeerId) -> None:
         """Handle the control messages for our topic, but only as many as a mesh needs.
@@ -125,7 +125,7 @@ class OneTopicRouter(GossipSub):
             kept.control.prune.append(rpc_pb2.ControlPrune(topicID=self._topic, backoff=prune.backoff))
         await super().handle_rpc(kept, sender_peer_id)
 
-    def _of_our_topic(self, parts: Sequence[Part]) -> list[Part]:
+    def _of_our_topic(self, parts: Sequence[ControlEntry]) -> list[ControlEntry]:
         """The part about our topic, if it is among the first `PARTS_MAX`. Else empty."""
         return [part for part in parts[:PARTS_MAX] if part.topicID == self._topic][:1]
 
@@ -260,7 +260,7 @@ class Libp2pGossip:
     """
 
     def __init__(
-        self, host: GossipHost, swarm: MembersSwarm, settings: GossipSettings, members: Members
+        self, host: GossipHost, swarm: MembersSwarm, settings: GossipSettings, members: ConnectedPeerDirectory
     ) -> None:
         self.host = host
         self._swarm = swarm
@@ -268,7 +268,7 @@ class Libp2pGossip:
         self._first_number = self._number = settings.first_number
         self._began: float | None = None
         self._members = members
-        self._listener = Listener()
+        self._listener = GossipInbox()
         self._admission = MessageAdmission(self._topic, members, trio.current_time)
         self._outgoing: bytes | None = None
         self._has_outgoing = trio.Event()

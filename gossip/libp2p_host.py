@@ -59,8 +59,8 @@ from libp2p.transport.upgrader import TransportUpgrader
 from multiaddr import Multiaddr  # pyright: ignore[reportMissingTypeStubs]  it has types, and does not say so
 
 from comity.gossip.addresses import parse_address
-from comity.gossip.handshake_rates import HandshakeGate
-from comity.gossip.http_proxy import Connect, ProxyError
+from comity.gossip.handshake_rates import HandshakeRateLimiter
+from comity.gossip.http_proxy import ProxyError, TcpConnector
 from comity.gossip.transport import PEERS_MAX
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 
@@ -122,7 +122,7 @@ def is_relayed(conn: IMuxedConn) -> bool:
     return conn in RELAYED_CONNECTIONS
 
 
-class OtherKeyError(TransportError):
+class PeerKeyMismatchError(TransportError):
     """Another node answers at an address than the one that was dialled."""
 
 
@@ -171,7 +171,7 @@ class BufferedSocket(TrioTCPStream):
         self.stream.socket.close()
 
 
-class Incoming(RawConnection):
+class InboundConnection(RawConnection):
     """A connection that somebody has opened to us. Its handshake may take only so many bytes and reads."""
 
     def __init__(self, stream: ReadWriteCloser, security: Security) -> None:
@@ -189,10 +189,10 @@ class Incoming(RawConnection):
         self._left = math.inf
 
 
-class GatedListener(TCPListener):
+class RateLimitedListener(TCPListener):
     """A listener that closes a connection at once unless the gate admits it. libp2p's own starts a task for each."""
 
-    def __init__(self, handler: THandler, gate: HandshakeGate) -> None:
+    def __init__(self, handler: THandler, gate: HandshakeRateLimiter) -> None:
         super().__init__(handler)
         self._gate = gate
 
@@ -237,15 +237,15 @@ class GatedListener(TCPListener):
                 await self.handler(TrioTCPStream(stream))
 
 
-class ClosedTcp(TCP):
+class BufferedTcpTransport(TCP):
     """TCP, with names resolved by the system or by a proxy, and with sockets that read ahead."""
 
-    def __init__(self, connect: Connect, gate: HandshakeGate) -> None:
+    def __init__(self, connect: TcpConnector, gate: HandshakeRateLimiter) -> None:
         super().__init__()
         self._connect, self._gate = connect, gate
 
     def create_listener(self, handler_function: THandler) -> TCPListener:
-        return GatedListener(handler_function, self._gate)
+        return RateLimitedListener(handler_function, self._gate)
 
     async def dial(self, maddr: Multiaddr) -> IRawConnection:
         try:
@@ -285,7 +285,7 @@ class NoAutoConnector(AutoConnector):
         """Do nothing. libp2p's own checks the connections every ten seconds."""
 
 
-class ClosedPeerStore(PeerStore):
+class StaticPeerStore(PeerStore):
     """A store of peers that ignores the addresses that peers report about themselves.
 
     Every GossipSub message carries a signed list of the sender's addresses, which libp2p would dial.
@@ -307,18 +307,18 @@ class MembersSwarm(Swarm):
         circuits_with: the further streams that a member may have open, for circuits.
     """
 
-    def __init__(self, seed: bytes, security: Security, proxy: Connect) -> None:
+    def __init__(self, seed: bytes, security: Security, proxy: TcpConnector) -> None:
         self.security: Security = security
-        self._gate = HandshakeGate(trio.current_time)
+        self._gate = HandshakeRateLimiter(trio.current_time)
         keys = create_new_key_pair(seed)
         peer_id = PeerId.from_pubkey(keys.public_key)
-        store = ClosedPeerStore()
+        store = StaticPeerStore()
         store.add_key_pair(peer_id, keys)
         super().__init__(
             peer_id,
             store,
             new_upgrader(keys, security),
-            [ClosedTcp(proxy, self._gate)],
+            [BufferedTcpTransport(proxy, self._gate)],
             # libp2p does not redial: the transport does.
             RetryConfig(max_retries=0),
             ConnectionConfig(
@@ -353,7 +353,7 @@ class MembersSwarm(Swarm):
             raise LocalProtocolError("the listener is not a TCP listener")
         # The address comes from the socket, because libp2p knows no address of a peer on IPv6.
         host = str(read_write_closer.stream.socket.getpeername()[0])
-        raw = Incoming(BufferedSocket(read_write_closer.stream), self.security)
+        raw = InboundConnection(BufferedSocket(read_write_closer.stream), self.security)
         with trio.fail_after(HANDSHAKE_S):
             secured = await self.upgrader.upgrade_security(raw, False)
             peer_id = secured.get_remote_peer()
@@ -540,7 +540,7 @@ def new_upgrader(keys: KeyPair, security: Security) -> TransportUpgrader:
     return TransportUpgrader(dict(secure), {TProtocol(YAMUX): Yamux}, negotiate_timeout=int(HANDSHAKE_S))
 
 
-def new_host(seed: bytes, security: Security, proxy: Connect = trio.open_tcp_stream) -> BasicHost:
+def new_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_tcp_stream) -> BasicHost:
     """A host that is not yet running.
 
     Args:
@@ -626,7 +626,7 @@ def dial_errors(address: str) -> Generator[None, None, None]:
             yield
     except TransportError as exc:
         if _cause(exc, PeerIDMismatchesPubkey):
-            raise OtherKeyError(str(exc)) from exc
+            raise PeerKeyMismatchError(str(exc)) from exc
         if refusal := _cause(exc, ProxyError):
             raise ProxyError(str(refusal)) from None
         raise

@@ -25,17 +25,17 @@ from libp2p.security.noise.io import MAX_PLAINTEXT_LENGTH
 
 from comity.gossip.addresses import parse_address
 from comity.gossip.framing import LENGTH_BYTES
-from comity.gossip.http_proxy import Connect, ProxyError
-from comity.gossip.invitees import Ask, GuestHandler, VisitError
+from comity.gossip.http_proxy import ProxyError, TcpConnector
+from comity.gossip.invitees import InviteeHandler, InviteeRequestError, InviteeRequestSender
 from comity.gossip.libp2p_host import (
     DIAL_S,
     HANDSHAKE_S,
     BufferedSocket,
-    Incoming,
+    InboundConnection,
     MembersSwarm,
     MuxedByteStream,
-    OtherKeyError,
     PeerId,
+    PeerKeyMismatchError,
     dial_errors,
     foreign_errors,
     new_upgrader,
@@ -43,7 +43,7 @@ from comity.gossip.libp2p_host import (
 )
 from comity.gossip.libp2p_relay import Circuit, direct, open_stream
 from comity.gossip.streams import HANDLER_S_MAX
-from comity.gossip.transport import TRANSPORT_KEY_BYTES, Fault
+from comity.gossip.transport import TRANSPORT_KEY_BYTES, ConnectionFault
 from comity.protocol.errors import ConfigError, TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
 
@@ -104,7 +104,7 @@ async def _read_message(pipe: _SecuredConnection) -> bytes:
     return bytes(data[LENGTH_BYTES:])
 
 
-async def _answer(handler: GuestHandler, pipe: _SecuredConnection) -> None:
+async def _answer(handler: InviteeHandler, pipe: _SecuredConnection) -> None:
     while True:
         request = await _read_message(pipe)
         try:
@@ -116,7 +116,7 @@ async def _answer(handler: GuestHandler, pipe: _SecuredConnection) -> None:
         await _send(pipe, answer)
 
 
-class _Guest:
+class _InviteeConnections:
     """The connections of one admitted guest, and their common pace."""
 
     def __init__(self, serve: Callable[[_SecuredConnection], Awaitable[None]]) -> None:
@@ -144,7 +144,7 @@ class _Guest:
             await trio.sleep(1 / GUEST_TURNS_PER_S)
 
 
-class Libp2pGuests:
+class Libp2pInviteeServer:
     """The guests of one host: its own, and those that it relays to its peers."""
 
     def __init__(self, host: BasicHost, swarm: MembersSwarm) -> None:
@@ -155,7 +155,7 @@ class Libp2pGuests:
         host.set_stream_handler(GUEST, self._on_guest)
 
     async def receive(
-        self, key: bytes, handler: GuestHandler, via: PeerId | None, task_status: trio.TaskStatus[bool]
+        self, key: bytes, handler: InviteeHandler, via: PeerId | None, task_status: trio.TaskStatus[bool]
     ) -> None:
         """See `Receiver.receive`."""
         with self._admitted(peer_id_of(key), partial(_answer, handler)):
@@ -185,7 +185,7 @@ class Libp2pGuests:
         self, guest_id: PeerId, serve: Callable[[_SecuredConnection], Awaitable[None]]
     ) -> Generator[None]:
         guests = self._swarm.guests
-        guest = guests[guest_id] = _Guest(serve)
+        guest = guests[guest_id] = _InviteeConnections(serve)
         try:
             yield
         finally:
@@ -224,7 +224,7 @@ class Libp2pGuests:
         """Serve a guest that a relay brings. The guest proves its key again, inside of the stream."""
         async with Circuit(stream).used() as pipe:
             if pipe.neighbour in self._relays:
-                raw = Incoming(pipe, self._swarm.security)
+                raw = InboundConnection(pipe, self._swarm.security)
                 with trio.fail_after(HANDSHAKE_S):
                     await MuxedByteStream(stream).widen()
                     conn = await self._swarm.upgrader.upgrade_security(raw, False)
@@ -239,14 +239,14 @@ async def _await_welcome(pipe: Circuit | ISecureConn) -> None:
     with trio.move_on_after(HANDSHAKE_S), suppress(TransportError), foreign_errors("handshake error"):
         if await read_exactly(pipe, len(WELCOME)) == WELCOME:
             return
-    raise VisitError(Fault.TURNED_AWAY, "the node is not expecting this invitee")
+    raise InviteeRequestError(ConnectionFault.TURNED_AWAY, "the node is not expecting this invitee")
 
 
-class _Visit:
+class _InviteeClient:
     """The guest's end. `keys` are those of the nodes on the way: the relay, if there is one, and the inviter."""
 
     def __init__(
-        self, seed: bytes, keys: Sequence[bytes], addresses: Sequence[str], connect: Connect
+        self, seed: bytes, keys: Sequence[bytes], addresses: Sequence[str], connect: TcpConnector
     ) -> None:
         self._upgrader = new_upgrader(create_new_key_pair(seed), "noise")
         self._way, self._addresses, self._connect = [peer_id_of(key) for key in keys], addresses, connect
@@ -266,20 +266,24 @@ class _Visit:
                     answer, self._pipe = await _read_message(pipe), pipe
                     return answer
                 if deadline.cancelled_caught:
-                    raise VisitError(Fault.UNREACHABLE, f"the node did not respond within {timeout_s:g} s")
-        raise VisitError(Fault.UNREACHABLE, "the node closed the connection without responding")
+                    raise InviteeRequestError(
+                        ConnectionFault.UNREACHABLE, f"the node did not respond within {timeout_s:g} s"
+                    )
+        raise InviteeRequestError(
+            ConnectionFault.UNREACHABLE, "the node closed the connection without responding"
+        )
 
     async def open(self) -> _SecuredConnection:
-        fault, reasons = Fault.UNREACHABLE, list[str]()
+        fault, reasons = ConnectionFault.UNREACHABLE, list[str]()
         for address in self._addresses:
             try:
                 with trio.fail_after(DIAL_S):
                     self._pipe = await self._dial(address)
                 return self._pipe
-            except VisitError:
+            except InviteeRequestError:
                 raise
-            except OtherKeyError:
-                fault = Fault.OTHER_KEY
+            except PeerKeyMismatchError:
+                fault = ConnectionFault.OTHER_KEY
                 reasons.append(f"{address}: the node presented an unexpected key")
             except ProxyError as exc:
                 reasons.append(str(exc))
@@ -287,7 +291,7 @@ class _Visit:
                 reasons.append(f"{address}: could not connect")
             except (TransportError, trio.TooSlowError):
                 reasons.append(f"{address}: the handshake did not complete")
-        raise VisitError(fault, "; ".join(reasons) or "the node has no address")
+        raise InviteeRequestError(fault, "; ".join(reasons) or "the node has no address")
 
     async def _dial(self, address: str) -> _SecuredConnection:
         self.close()
@@ -316,8 +320,8 @@ async def visit(
     host_key: bytes,
     addresses: Sequence[str],
     via_key: bytes | None = None,
-    proxy: Connect = trio.open_tcp_stream,
-) -> AsyncGenerator[Ask]:
+    proxy: TcpConnector = trio.open_tcp_stream,
+) -> AsyncGenerator[InviteeRequestSender]:
     """Connect to the node that has invited us. The function that asks it connects again if the connection ends.
 
     Args:
@@ -330,7 +334,7 @@ async def visit(
         VisitError: the node is not reached, has another key, or turns us away.
         ConfigError: a key or an address is malformed.
     """
-    guest = _Visit(seed, [host_key] if via_key is None else [via_key, host_key], addresses, proxy)
+    guest = _InviteeClient(seed, [host_key] if via_key is None else [via_key, host_key], addresses, proxy)
     try:
         await guest.open()
         yield guest.ask

@@ -106,7 +106,7 @@ def _is_refusal(error: BaseException) -> bool:
     return isinstance(error, MultiselectClientError) and "protocols not supported" in str(error).lower()
 
 
-class RelayConsents:
+class FileRelayConsents:
     """Announces whether this node relays files, and learns it of peers. An answer holds as long as its connection."""
 
     def __init__(self, host: BasicHost, swarm: MembersSwarm, *, agrees: bool) -> None:
@@ -275,7 +275,7 @@ class Circuit(ReadWriteCloser):
             self.end()
 
 
-class Circuits:
+class CircuitManager:
     """The circuits of one host: those that it relays, and those of which it is an end.
 
     Args:

@@ -28,38 +28,45 @@ from libp2p.abc import IMuxedConn, INetConn, INetStream
 from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
 
-from comity.gossip.http_proxy import Connect, ProxyError
-from comity.gossip.invitees import GuestHandler
+from comity.gossip.http_proxy import ProxyError, TcpConnector
+from comity.gossip.invitees import InviteeHandler
 from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, first_bytes, name_coalition
-from comity.gossip.libp2p_files import FILES, UNWILLING, FileRequests, PacedStream
+from comity.gossip.libp2p_files import FILES, UNWILLING, FileRequestClient, PacedStream
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
 from comity.gossip.libp2p_host import (
     DIAL_S,
     MembersSwarm,
     MuxedByteStream,
-    OtherKeyError,
     PeerId,
+    PeerKeyMismatchError,
     Security,
     is_relayed,
     new_host,
     peer_id_of,
     running,
 )
-from comity.gossip.libp2p_invitees import Libp2pGuests
-from comity.gossip.libp2p_relay import Circuit, Circuits, RelayConsents, direct, open_stream, wait_for_reset
-from comity.gossip.streams import AnswerStream, RequestStream
+from comity.gossip.libp2p_invitees import Libp2pInviteeServer
+from comity.gossip.libp2p_relay import (
+    Circuit,
+    CircuitManager,
+    FileRelayConsents,
+    direct,
+    open_stream,
+    wait_for_reset,
+)
+from comity.gossip.streams import RequestStream, ResponseStream
 from comity.gossip.transport import (
     FILE_REQUESTS_MAX,
-    Bounds,
-    Fault,
-    Handler,
+    ConnectionFault,
+    ConnectionLimits,
     Peer,
     PeerEvent,
     PeerFault,
     PeerName,
-    Presence,
-    Reason,
+    PresenceTracker,
     RequestError,
+    RequestFailureReason,
+    RequestHandler,
     check_peers,
     no_files,
 )
@@ -118,7 +125,7 @@ class _DuplicateKeyDetector:
         )
 
 
-class _Contact:
+class _PeerState:
     """The state of our connection to one peer.
 
     Attributes:
@@ -136,7 +143,7 @@ class _Contact:
         self.relayed: tuple[RequestStream, PeerName] | None = None
         self.answering: dict[bool, trio.CancelScope] = {}
         self.sending_files: dict[bool, trio.CancelScope] = {}
-        self.files: FileRequests | None = None
+        self.files: FileRequestClient | None = None
         self.arrived = trio.Event()
         self.dialling = trio.CancelScope()
         self.stirred = trio.Event()
@@ -161,9 +168,9 @@ class _SharedHost:
             raise LocalProtocolError("the host's network is not a MembersSwarm")
         self.host, self.swarm = host, network
         self.transports: list[Libp2pTransport] = []
-        self.guests = Libp2pGuests(host, network)
-        self.circuits = Circuits(host, network, lambda a, b: any(t.has(a, b) for t in self.transports))
-        self.consents = RelayConsents(host, network, agrees=relays_files)
+        self.guests = Libp2pInviteeServer(host, network)
+        self.circuits = CircuitManager(host, network, lambda a, b: any(t.has(a, b) for t in self.transports))
+        self.consents = FileRelayConsents(host, network, agrees=relays_files)
         network.on_inbound = self._on_inbound
         # The peer may be the relay for each other node of the coalitions that we share, and we may be its relay.
         network.circuits_with = lambda peer_id: sum(2 * (t.nodes() - 2) for t in self.knowing(peer_id))
@@ -253,37 +260,37 @@ class Libp2pTransport:
         self,
         seed: bytes | _SharedHost,
         listen: Sequence[str],
-        handler: Handler,
+        handler: RequestHandler,
         rng: Random,
         *,
         security: Security = "noise",
-        bounds: Bounds | None = None,
+        bounds: ConnectionLimits | None = None,
         gossip: GossipSettings | None = None,
         coalition: bytes | None = None,
-        proxy: Connect = trio.open_tcp_stream,
+        proxy: TcpConnector = trio.open_tcp_stream,
         relays_files: bool = False,
     ) -> None:
         if isinstance(seed, bytes):
             seed = _SharedHost(new_host(seed, security, proxy), relays_files=relays_files)
         self._shared = seed
-        self._files_handler: Handler = no_files
+        self._files_handler: RequestHandler = no_files
         self._host, self._swarm = self._shared.host, self._shared.swarm
         self.coalition = coalition
         self._key = self._host.get_public_key().to_bytes()
         self._listen = tuple(listen)
         self._handler = handler
         self._rng = rng
-        self._bounds = bounds if bounds is not None else Bounds()
-        self._contacts: dict[PeerName, _Contact] = {}
-        self._by_id: dict[PeerId, _Contact] = {}
-        self._presence = Presence()
+        self._bounds = bounds if bounds is not None else ConnectionLimits()
+        self._contacts: dict[PeerName, _PeerState] = {}
+        self._by_id: dict[PeerId, _PeerState] = {}
+        self._presence = PresenceTracker()
         self._taken_over = _DuplicateKeyDetector()
         self._nursery: trio.Nursery | None = None
         host = GossipHost(self._host, self._swarm, coalition, is_first=not self._shared.transports)
         self.gossip = None if gossip is None else Libp2pGossip(host, self._swarm, gossip, self)
         self._shared.add(self)
 
-    def for_coalition(self, coalition: bytes, handler: Handler) -> Libp2pTransport:
+    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> Libp2pTransport:
         """The transport of another coalition over the same connections. Run it while this one runs."""
         gossip = None if self.gossip is None else self.gossip.settings_for(coalition)
         return Libp2pTransport(
@@ -341,21 +348,21 @@ class Libp2pTransport:
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
         contact = self._contacts.get(peer)
         if contact is None:
-            raise RequestError(Reason.NOT_A_MEMBER, peer)
+            raise RequestError(RequestFailureReason.NOT_A_MEMBER, peer)
         asking = contact.asking or (contact.relayed and contact.relayed[0])
         if not asking:
-            raise RequestError(Reason.UNREACHABLE, peer)
+            raise RequestError(RequestFailureReason.UNREACHABLE, peer)
         return await asking.request(payload, timeout_s)
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
         contact = self._contacts.get(peer)
         if contact is None:
-            raise RequestError(Reason.NOT_A_MEMBER, peer)
+            raise RequestError(RequestFailureReason.NOT_A_MEMBER, peer)
         if contact.files is None:
-            raise RequestError(Reason.UNREACHABLE, peer)
+            raise RequestError(RequestFailureReason.UNREACHABLE, peer)
         return await contact.files.request(payload, timeout_s, relayed=contact.asking is None)
 
-    def serve_files(self, handler: Handler) -> None:
+    def serve_files(self, handler: RequestHandler) -> None:
         self._files_handler = handler
 
     def unwilling_relays(self) -> dict[PeerName, PeerName]:
@@ -368,7 +375,7 @@ class Libp2pTransport:
     async def receive(
         self,
         guest_key: bytes,
-        handler: GuestHandler,
+        handler: InviteeHandler,
         via: PeerName | None = None,
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
@@ -384,7 +391,7 @@ class Libp2pTransport:
         faults: dict[PeerName, PeerFault] = {}
         for name, contact in self._contacts.items():
             if contact.rivals.are_two:
-                faults[name] = PeerFault(Fault.TWICE)
+                faults[name] = PeerFault(ConnectionFault.TWICE)
             elif contact.asking is None and contact.relayed is None and contact.fault is not None:
                 faults[name] = contact.fault
         return faults
@@ -416,7 +423,7 @@ class Libp2pTransport:
                     self.wake(known.peer_id)
                 known.peer = peer
                 continue
-            contact = _Contact(peer, ids[name])
+            contact = _PeerState(peer, ids[name])
             self._contacts[name] = contact
             self._by_id[contact.peer_id] = contact
             if self._nursery is not None:
@@ -429,7 +436,7 @@ class Libp2pTransport:
         if self.gossip is not None:
             self.gossip.look_again()
 
-    def _stream_changed(self, contact: _Contact, *, came: bool) -> None:
+    def _stream_changed(self, contact: _PeerState, *, came: bool) -> None:
         """Note that one of our streams came or went. End the pauses of the peers for which that may matter."""
         if self._contacts.get(contact.peer.name) is not contact:
             return
@@ -442,11 +449,11 @@ class Libp2pTransport:
                 continue
             if came and contact.asking is not None:
                 other.stirred.set()
-            elif not up and other.fault is not None and other.fault.fault is Fault.UNREACHABLE:
+            elif not up and other.fault is not None and other.fault.fault is ConnectionFault.UNREACHABLE:
                 # Another relay may have come up during the pause.
                 other.arrived.set()
 
-    def _ask_for_consents(self, contact: _Contact) -> None:
+    def _ask_for_consents(self, contact: _PeerState) -> None:
         """Ask possible relays whether they carry files, for `unwilling_relays`. Without a circuit, nobody is asked."""
         if self._nursery is None:
             return
@@ -454,7 +461,7 @@ class Libp2pTransport:
             for relay in [contact.peer_id] if contact.asking else self._relays_to(contact):
                 self._nursery.start_soon(self._shared.consents.agrees, relay)
 
-    def _forget(self, name: PeerName, contact: _Contact) -> None:
+    def _forget(self, name: PeerName, contact: _PeerState) -> None:
         del self._contacts[name]
         del self._by_id[contact.peer_id]
         self._set_presence(name, up=False)
@@ -495,7 +502,7 @@ class Libp2pTransport:
         with trio.CancelScope() as scope:
             contact.answering[relayed] = scope
             await pipe.widen()
-            await AnswerStream(contact.peer.name, pipe, self._handler, self._bounds).run()
+            await ResponseStream(contact.peer.name, pipe, self._handler, self._bounds).run()
         if contact.answering.get(relayed) is scope:
             del contact.answering[relayed]
 
@@ -509,28 +516,28 @@ class Libp2pTransport:
         bounds = replace(self._bounds, in_flight=FILE_REQUESTS_MAX)
         with trio.CancelScope() as contact.sending_files[relayed]:
             await pipe.write(ACCEPTED)
-            await AnswerStream(contact.peer.name, pipe, self._answer_files, bounds, waits=True).run()
+            await ResponseStream(contact.peer.name, pipe, self._answer_files, bounds, waits=True).run()
 
     async def _answer_files(self, peer: PeerName, payload: bytes) -> bytes:
         return await self._files_handler(peer, payload)
 
-    def _relays_to(self, contact: _Contact) -> list[PeerId]:
+    def _relays_to(self, contact: _PeerState) -> list[PeerId]:
         """The relays of the circuits to a peer, and then the other nodes that may be able to relay."""
         used = [circuit.neighbour for circuit in self._shared.circuits.all_to(contact.peer_id)]
         return list(dict.fromkeys(used + [relay.peer_id for relay in self._possible_relays(contact)]))
 
-    def _possible_relays(self, contact: _Contact) -> list[_Contact]:
+    def _possible_relays(self, contact: _PeerState) -> list[_PeerState]:
         return [c for c in self._contacts.values() if c.asking and self.has(c.peer_id, contact.peer_id)]
 
     async def _route_files(
-        self, contact: _Contact, nursery: trio.Nursery
+        self, contact: _PeerState, nursery: trio.Nursery
     ) -> tuple[INetConn | None, PeerName]:
         """The direct connection, or else a circuit through a relay that agrees, with the relay's name."""
         circuits, peer_id = self._shared.circuits, contact.peer_id
         if contact.asking is not None:
             return direct(self._swarm, peer_id), ""
         if contact.relayed is None:
-            raise RequestError(Reason.UNREACHABLE, contact.peer.name)
+            raise RequestError(RequestFailureReason.UNREACHABLE, contact.peer.name)
         for relay in self._relays_to(contact):
             if await self._shared.consents.agrees(relay):
                 await circuits.open(relay, peer_id, nursery, for_files=True)
@@ -540,16 +547,18 @@ class Libp2pTransport:
         # The circuit may have ended meanwhile.
         name = self.relayed().get(contact.peer.name, "")
         raise RequestError(
-            Reason.RELAY_UNWILLING if name else Reason.UNREACHABLE, contact.peer.name, relay=name
+            RequestFailureReason.RELAY_UNWILLING if name else RequestFailureReason.UNREACHABLE,
+            contact.peer.name,
+            relay=name,
         )
 
-    async def _keep_streams(self, contact: _Contact) -> None:
+    async def _keep_streams(self, contact: _PeerState) -> None:
         """Keep a stream open for requests to this peer, until it is no longer a peer."""
         with contact.scope:
             async with trio.open_nursery() as nursery:
                 route = partial(self._route_files, contact, nursery)
                 coalition = self.coalition or NO_COALITION
-                contact.files = FileRequests(contact.peer.name, coalition, self._bounds, nursery, route)
+                contact.files = FileRequestClient(contact.peer.name, coalition, self._bounds, nursery, route)
                 nursery.start_soon(self._keep_relayed, contact, nursery)
                 try:
                     await self._keep_direct(contact)
@@ -557,7 +566,7 @@ class Libp2pTransport:
                     # Requests for files see by this that the nursery takes no more streams.
                     nursery.cancel_scope.cancel()
 
-    async def _keep_direct(self, contact: _Contact) -> None:
+    async def _keep_direct(self, contact: _PeerState) -> None:
         failures = 0
         while True:
             contact.arrived = trio.Event()
@@ -576,7 +585,7 @@ class Libp2pTransport:
             except TransportError as exc:
                 _log.debug("no_stream", extra={"peer": contact.peer.name, "detail": str(exc)})
             if contact.turned_away >= TURNED_AWAY_MIN:
-                contact.fault = PeerFault(Fault.TURNED_AWAY)
+                contact.fault = PeerFault(ConnectionFault.TURNED_AWAY)
             failures = 0 if trio.current_time() - began >= STEADY_S else failures + 1
             if not (ended_on or contact.turned_away or any(c.asking for c in self._contacts.values())):
                 failures = min(failures, DOUBLINGS_ALONE_MAX)
@@ -584,7 +593,7 @@ class Libp2pTransport:
             if ended_on is not None and not ended_on.is_closed:
                 self._taken_over.note()
 
-    async def _open_stream(self, contact: _Contact, conn: INetConn | None) -> INetStream:
+    async def _open_stream(self, contact: _PeerState, conn: INetConn | None) -> INetStream:
         """Raises: TransportError: the peer refuses the stream, or has ended the connection."""
         protocols = [NAMED_PROTOCOL] if self.coalition is not None else []
         if self._shared.knowing(contact.peer_id)[:1] == [self]:
@@ -594,14 +603,14 @@ class Libp2pTransport:
             await name_coalition(MuxedByteStream(stream), self.coalition)
         return stream
 
-    async def _connect(self, contact: _Contact) -> None:
+    async def _connect(self, contact: _PeerState) -> None:
         """Wait for the peer's connection, or dial its addresses in turn. Raise `TransportError` if all fail."""
         if direct(self._swarm, contact.peer_id) is None and self._key > contact.peer.transport_key:
             await contact.arrival(TURN_S)
         if direct(self._swarm, contact.peer_id) is not None:
             return
         reasons: list[str] = []
-        fault = PeerFault(Fault.UNREACHABLE)
+        fault = PeerFault(ConnectionFault.UNREACHABLE)
         for address in contact.peer.addresses:
             try:
                 with trio.fail_after(DIAL_S) as contact.dialling:
@@ -610,10 +619,10 @@ class Libp2pTransport:
                 if direct(self._swarm, contact.peer_id) is not None:
                     return
                 reasons.append(str(exc))
-                if isinstance(exc, OtherKeyError):
-                    fault = PeerFault(Fault.OTHER_KEY, address)
+                if isinstance(exc, PeerKeyMismatchError):
+                    fault = PeerFault(ConnectionFault.OTHER_KEY, address)
                 elif isinstance(exc, ProxyError) and not fault.detail:
-                    fault = PeerFault(Fault.UNREACHABLE, str(exc))
+                    fault = PeerFault(ConnectionFault.UNREACHABLE, str(exc))
             else:
                 return
         contact.fault, contact.turned_away = fault, 0
@@ -621,7 +630,7 @@ class Libp2pTransport:
             "; ".join(reasons) or "the peer has no address and has not connected to this node"
         )
 
-    async def _ask_on(self, contact: _Contact, stream: MuxedByteStream) -> None:
+    async def _ask_on(self, contact: _PeerState, stream: MuxedByteStream) -> None:
         asking = RequestStream(contact.peer.name, stream, self._bounds)
         try:
             await stream.widen()
@@ -636,7 +645,7 @@ class Libp2pTransport:
                 self._swarm.sever(contact.peer_id)
             await stream.abandon()
 
-    async def _keep_relayed(self, contact: _Contact, nursery: trio.Nursery) -> None:
+    async def _keep_relayed(self, contact: _PeerState, nursery: trio.Nursery) -> None:
         """Keep a stream on a circuit, while there is none on a direct connection. A failure here is no fault."""
         failures = 0
         while True:
@@ -653,7 +662,7 @@ class Libp2pTransport:
                 await contact.stirred.wait()
             failures = 0 if contact.stirred.is_set() else failures + 1
 
-    async def _get_circuit(self, contact: _Contact, nursery: trio.Nursery) -> Circuit | None:
+    async def _get_circuit(self, contact: _PeerState, nursery: trio.Nursery) -> Circuit | None:
         """Wait for the peer's circuit, or ask relays for one. The relay that was tried last is asked last."""
         circuits, peer_id = self._shared.circuits, contact.peer_id
         turn_s = TURN_S if self._key > contact.peer.transport_key else 0
@@ -670,7 +679,7 @@ class Libp2pTransport:
                 contact.tried[relay.peer_id] = trio.current_time()
         return circuits.to(peer_id)
 
-    async def _ask_through(self, contact: _Contact, circuit: Circuit) -> None:
+    async def _ask_through(self, contact: _PeerState, circuit: Circuit) -> None:
         stream = MuxedByteStream(await self._open_stream(contact, circuit.conn))
         asking = RequestStream(contact.peer.name, stream, self._bounds)
         try:

@@ -7,12 +7,20 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from comity.gossip.gossip import Gossip
-from comity.gossip.invitees import GuestHandler
-from comity.gossip.transport import Handler, Peer, PeerEvent, PeerFault, PeerName, Reason, RequestError
+from comity.gossip.invitees import InviteeHandler
+from comity.gossip.transport import (
+    Peer,
+    PeerEvent,
+    PeerFault,
+    PeerName,
+    RequestError,
+    RequestFailureReason,
+    RequestHandler,
+)
 from comity.protocol.errors import ConfigError
 
 
-class NoPeers:
+class NullTransport:
     """Implements `RunningTransport` without connections. Peers that the node is given are never reached."""
 
     def __init__(self) -> None:
@@ -27,8 +35,8 @@ class NoPeers:
     def gossip(self) -> Gossip | None:
         return None
 
-    def for_coalition(self, coalition: bytes, handler: Handler) -> NoPeers:  # noqa: ARG002
-        return NoPeers()
+    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> NullTransport:  # noqa: ARG002
+        return NullTransport()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
@@ -36,12 +44,12 @@ class NoPeers:
 
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:  # noqa: ARG002
         await trio.lowlevel.checkpoint()
-        raise RequestError(Reason.UNREACHABLE, peer)
+        raise RequestError(RequestFailureReason.UNREACHABLE, peer)
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
         return await self.request(peer, payload, timeout_s=timeout_s)
 
-    def serve_files(self, handler: Handler) -> None:
+    def serve_files(self, handler: RequestHandler) -> None:
         pass
 
     def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
@@ -50,7 +58,7 @@ class NoPeers:
     async def receive(
         self,
         guest_key: bytes,  # noqa: ARG002
-        handler: GuestHandler,  # noqa: ARG002
+        handler: InviteeHandler,  # noqa: ARG002
         via: PeerName | None = None,  # noqa: ARG002
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,  # noqa: ARG002

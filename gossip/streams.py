@@ -20,7 +20,13 @@ from typing import Final, Protocol
 import trio
 
 from comity.gossip.framing import Frame, FrameKind, FrameReader, encode_frame
-from comity.gossip.transport import Bounds, Handler, PeerName, Reason, RequestError
+from comity.gossip.transport import (
+    ConnectionLimits,
+    PeerName,
+    RequestError,
+    RequestFailureReason,
+    RequestHandler,
+)
 from comity.protocol.errors import DecodeError, TransportError
 
 BATCH_BYTES: Final = 65_524
@@ -34,7 +40,9 @@ SILENT_S_MIN: Final = 2.0
 HANDLER_S_MAX: Final = 120.0
 """A handler that takes longer is cancelled. Otherwise it would count as one of the peer's open requests for ever."""
 
-_PEER_REASONS: Final = {reason.encode("ascii"): reason for reason in (Reason.BUSY, Reason.TOO_LARGE)}
+_PEER_REASONS: Final = {
+    reason.encode("ascii"): reason for reason in (RequestFailureReason.BUSY, RequestFailureReason.TOO_LARGE)
+}
 """The reasons that a peer may give. Anything else counts as `failed`."""
 _log = logging.getLogger(__name__)
 
@@ -100,7 +108,7 @@ class _Outbox:
             self.written.unpark_all()
 
 
-class _Pending:
+class _PendingRequest:
     __slots__ = ("answer", "done")
 
     def __init__(self) -> None:
@@ -116,13 +124,13 @@ class RequestStream:
             too.
     """
 
-    def __init__(self, peer: PeerName, stream: ByteStream, bounds: Bounds) -> None:
+    def __init__(self, peer: PeerName, stream: ByteStream, bounds: ConnectionLimits) -> None:
         self.silent = False
         self._peer = peer
         self._stream = stream
         self._bounds = bounds
         self._outbox = _Outbox(stream)
-        self._pending: dict[int, _Pending] = {}
+        self._pending: dict[int, _PendingRequest] = {}
         self._places = trio.Semaphore(bounds.in_flight, max_value=bounds.in_flight)
         self._next_id = 0
         self._silent_timeouts = 0
@@ -146,7 +154,7 @@ class RequestStream:
         """Ask once. See `Transport.request`."""
         if len(payload) > self._bounds.frame_bytes:
             raise RequestError(
-                Reason.TOO_LARGE,
+                RequestFailureReason.TOO_LARGE,
                 self._peer,
                 f"the request is {len(payload)} bytes, which exceeds the size limit",
             )
@@ -164,11 +172,13 @@ class RequestStream:
                 self._places.release()
         if deadline.cancelled_caught:
             self._note_timeout(began)
-            raise RequestError(Reason.TIMEOUT, self._peer, f"no response within {timeout_s:g} s")
+            raise RequestError(
+                RequestFailureReason.TIMEOUT, self._peer, f"no response within {timeout_s:g} s"
+            )
         if answer is None:
-            raise RequestError(Reason.CLOSED, self._peer)
+            raise RequestError(RequestFailureReason.CLOSED, self._peer)
         if answer.kind is FrameKind.FAILURE:
-            reason = _PEER_REASONS.get(answer.payload, Reason.FAILED)
+            reason = _PEER_REASONS.get(answer.payload, RequestFailureReason.FAILED)
             raise RequestError(reason, self._peer, "reported by the peer")
         return answer.payload
 
@@ -178,7 +188,7 @@ class RequestStream:
         request_id = self._next_id
         self._next_id += 1
         frame = encode_frame(Frame(FrameKind.REQUEST, request_id, payload))
-        pending = self._pending[request_id] = _Pending()
+        pending = self._pending[request_id] = _PendingRequest()
         self._outbox.put(frame)
         try:
             await pending.done.wait()
@@ -212,7 +222,7 @@ class RequestStream:
             self._scope.cancel()
 
 
-class AnswerStream:
+class ResponseStream:
     """The answering end of a stream.
 
     Args:
@@ -220,7 +230,13 @@ class AnswerStream:
     """
 
     def __init__(
-        self, peer: PeerName, stream: ByteStream, handler: Handler, bounds: Bounds, *, waits: bool = False
+        self,
+        peer: PeerName,
+        stream: ByteStream,
+        handler: RequestHandler,
+        bounds: ConnectionLimits,
+        *,
+        waits: bool = False,
     ) -> None:
         self._waits = waits
         self._peer = peer
@@ -253,7 +269,7 @@ class AnswerStream:
                     self._working += 1
                     nursery.start_soon(self._answer, frame)
                 elif backlog < REFUSALS_WAITING_MAX:
-                    self._outbox.put(_failure(frame.request_id, Reason.BUSY))
+                    self._outbox.put(_failure(frame.request_id, RequestFailureReason.BUSY))
                 else:
                     raise TransportError("the peer keeps sending requests without reading the responses")
 
@@ -267,11 +283,11 @@ class AnswerStream:
         finally:
             self._working -= 1
         if answer is None:
-            frame = _failure(request.request_id, Reason.FAILED)
+            frame = _failure(request.request_id, RequestFailureReason.FAILED)
         elif len(answer) > self._bounds.frame_bytes:
             detail = f"the response was not sent because it is too large ({len(answer)} bytes)"
             _log.error("answer_too_large", extra={"peer": self._peer, "detail": detail})
-            frame = _failure(request.request_id, Reason.TOO_LARGE)
+            frame = _failure(request.request_id, RequestFailureReason.TOO_LARGE)
         else:
             frame = encode_frame(Frame(FrameKind.RESPONSE, request.request_id, answer))
         self._outbox.put(frame)
@@ -288,5 +304,5 @@ async def _until_broken(peer: PeerName, scope: trio.CancelScope, part: Callable[
     scope.cancel()
 
 
-def _failure(request_id: int, reason: Reason) -> bytes:
+def _failure(request_id: int, reason: RequestFailureReason) -> bytes:
     return encode_frame(Frame(FrameKind.FAILURE, request_id, reason.encode("ascii")))

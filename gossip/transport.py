@@ -22,7 +22,7 @@ from comity.protocol.serialization.identifiers import SpiffeId
 PeerName: TypeAlias = str
 """A node's name, e.g. `spiffe://clinic-north.example/node/n1`."""
 
-Handler: TypeAlias = Callable[[PeerName, bytes], Awaitable[bytes]]
+RequestHandler: TypeAlias = Callable[[PeerName, bytes], Awaitable[bytes]]
 """Answers one request of one peer. It is cancelled at an await when the peer's connection ends."""
 
 TRANSPORT_KEY_BYTES: Final = 32
@@ -37,7 +37,7 @@ FILE_REQUESTS_MAX: Final = 4
 """Requests for files that are open with one peer in one coalition. Each end holds the answer of each in memory."""
 
 
-class Reason(StrEnum):
+class RequestFailureReason(StrEnum):
     """Why a request got no answer."""
 
     UNREACHABLE = "unreachable"
@@ -63,7 +63,9 @@ class Reason(StrEnum):
 class RequestError(TransportError):
     """A request got no answer. `reason` is a stable code. For `RELAY_UNWILLING`, `relay` names the relay."""
 
-    def __init__(self, reason: Reason, peer: PeerName, detail: str = "", *, relay: PeerName = "") -> None:
+    def __init__(
+        self, reason: RequestFailureReason, peer: PeerName, detail: str = "", *, relay: PeerName = ""
+    ) -> None:
         super().__init__(f"{reason}: {peer}{': ' if detail else ''}{detail}")
         self.reason = reason
         self.peer = peer
@@ -71,7 +73,7 @@ class RequestError(TransportError):
         self.relay = relay
 
 
-class Fault(StrEnum):
+class ConnectionFault(StrEnum):
     """Why a peer is not connected, or what is wrong with a connected one."""
 
     UNREACHABLE = "unreachable"
@@ -88,7 +90,7 @@ class Fault(StrEnum):
 class PeerFault:
     """A fault of a peer's connection. `detail` has the words of the network, or the addresses."""
 
-    fault: Fault
+    fault: ConnectionFault
     detail: str = ""
 
 
@@ -132,7 +134,7 @@ class Peer:
 
 
 @dataclass(frozen=True)
-class Bounds:
+class ConnectionLimits:
     """The limits of one connection.
 
     Attributes:
@@ -185,7 +187,7 @@ class Transport(Protocol):
         """
         ...
 
-    def serve_files(self, handler: Handler) -> None:
+    def serve_files(self, handler: RequestHandler) -> None:
         """Set the handler of peers' `request_files`, at any time. Without a handler, such requests fail."""
         ...
 
@@ -229,7 +231,7 @@ class Transport(Protocol):
         ...
 
 
-class Presence:
+class PresenceTracker:
     """The connected peers and the subscribers to changes. All adapters share this part of the port."""
 
     def __init__(self) -> None:
@@ -265,7 +267,7 @@ async def no_files(peer: PeerName, payload: bytes) -> bytes:
     """The handler of requests for files until `serve_files` sets another."""
     del payload
     await trio.lowlevel.checkpoint()
-    raise RequestError(Reason.FAILED, peer, "this node does not serve files")
+    raise RequestError(RequestFailureReason.FAILED, peer, "this node does not serve files")
 
 
 def check_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:

@@ -16,17 +16,19 @@ from comity.node.coalition.asset_coverage import reach_of
 from comity.node.core.control_records import write_control
 from comity.node.core.core import CoalitionCore
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode, why_cannot_sign
-from comity.node.maintenance.pruning_plan import Plan, carry_out
-from comity.node.node_dir.node_directory import Home
-from comity.node.startup import HomeContents, open_core, open_cores, read_home_contents
+from comity.node.maintenance.pruning_plan import PruningPlan, carry_out
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.startup import NodeDirectoryContents, open_core, open_cores, read_home_contents
 from comity.node.store.queries import Store
-from comity.node.store.record_removal import PrunedStore
+from comity.node.store.record_removal import StorePruner
 from comity.node.telemetry.metrics import Metrics
 from comity.protocol.errors import ConfigError
 
 
 @contextmanager
-def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, CoalitionCore]]:
+def stopped_node(
+    home: NodeDirectory, held: Store | None = None
+) -> Generator[dict[NodeDirectory, CoalitionCore]]:
     """Take the stores, begin their logs and sign the audit mode, as a start does. Nothing is sent.
 
     Args:
@@ -44,7 +46,7 @@ def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, 
             if path not in stores and path.exists():
                 stores[path] = stack.enter_context(closing(Store(path)))
 
-        def open_one(contents: HomeContents) -> CoalitionCore:
+        def open_one(contents: NodeDirectoryContents) -> CoalitionCore:
             if paths[contents.home] not in stores:
                 raise ConfigError(f"The store {paths[contents.home]} does not exist.")
             for_command = replace(contents, is_for_command=True, may_have_ended=True)
@@ -59,7 +61,7 @@ def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, 
         yield {part.home: core for part, core in opened}
 
 
-def prune_stopped(home: Home, store: PrunedStore, planned: Plan) -> bool:
+def prune_stopped(home: NodeDirectory, store: StorePruner, planned: PruningPlan) -> bool:
     """Sign a pruning in the coalition `home`, and carry it out. Returns whether the disk got its space back.
 
     Raises:

@@ -21,16 +21,16 @@ from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, 
 from comity.node.coalition.node_addresses import joined_addresses, state_addresses, stated_addresses
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import ended_peers, former_peers, peers_from
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.intents.execution.out_of_date_versions import MISSING_S, last_withdrawal, marked_and_missing
 from comity.node.intents.runs.audit_mode_counting import note_alive
 from comity.node.intents.runs.held_run_updates import withdraw_overtaken
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode
 from comity.node.maintenance.coalition_file_sync import GovernanceRecords, bring_up_to_date
 from comity.node.maintenance.proposal_files import files_of, keep_proposals
-from comity.node.startup import HomeContents, note_reach
+from comity.node.startup import NodeDirectoryContents, note_reach
 from comity.node.store.rows import DAY_S
-from comity.node.telemetry.instrumented_transport import RunningTransport
+from comity.node.telemetry.instrumented_transport import RunnableTransport
 from comity.node.views.node_state import governed
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import member_of
@@ -47,13 +47,13 @@ FORGET_EVERY_S: Final = 3_600.0
 
 
 @dataclass
-class Upkeep:
+class PeriodicTasks:
     """Follows the governance records of one coalition."""
 
-    house: HomeContents
+    house: NodeDirectoryContents
     core: CoalitionCore
-    service: Service
-    transport: RunningTransport
+    service: CoalitionService
+    transport: RunnableTransport
     _stated: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
     _held: set[bytes] = field(default_factory=set[bytes])
 

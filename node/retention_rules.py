@@ -14,12 +14,12 @@ from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
-Change: TypeAlias = Literal["stays", "changes", "erased"]
+RetentionEffect: TypeAlias = Literal["stays", "changes", "erased"]
 """A table that `stays` may get further rows. `erased` is about the values of tables that a file or a table holds."""
 
 
 @dataclass(frozen=True, slots=True)
-class File:
+class FileRetentionRule:
     """The files of one kind.
 
     Attributes:
@@ -35,9 +35,9 @@ class File:
     restore: Literal["returns", "changes", "anew", "lost"]
     why: str = ""
     _: KW_ONLY
-    pruning: Change = "stays"
-    new_key: Change = "stays"
-    withdrawal: Change = "stays"
+    pruning: RetentionEffect = "stays"
+    new_key: RetentionEffect = "stays"
+    withdrawal: RetentionEffect = "stays"
     per_coalition: bool = False
 
     @property
@@ -51,7 +51,7 @@ class File:
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class TableRetentionRule:
     """A table. A backup holds it, with its database.
 
     Attributes:
@@ -64,8 +64,8 @@ class Table:
     _: KW_ONLY
     pruning: str = "stays"
     pruned_by: str = ""
-    new_key: Change = "stays"
-    withdrawal: Change = "stays"
+    new_key: RetentionEffect = "stays"
+    withdrawal: RetentionEffect = "stays"
 
 
 _FURTHER: Final = "coalitions/[0-9a-f]{32}"
@@ -76,64 +76,96 @@ SHARED_KEY: Final = r"shared-[a-z][a-z0-9_]{0,63}(\.[0-9a-f]{32})?\.secret"
 
 FILES: Final = (
     # Settings and rules
-    File(r"node\.toml", "copied", "changes", "a restore puts the store and the secrets into the home"),
-    File(r"card\.toml", "copied", "changes", new_key="changes"),
-    File(r"coalition\.toml", "copied", "changes", new_key="changes", per_coalition=True),
-    File(r"roots\.toml", "copied", "returns", per_coalition=True),
-    File(r"roots/epoch-[0-9]{1,9}\.toml", "copied", "returns", per_coalition=True),
-    File(r"left", "copied", "returns", per_coalition=True),
-    File(r"reach\.json", "left out", "anew", per_coalition=True),
-    File(r"proposals/.+", "left out", "anew", "the store has their records", per_coalition=True),
-    File(r"signed-successors\.json", "copied", "returns", "the organization never signs two successors"),
-    File(r"observed\.json", "copied", "returns"),
-    File(r"let-end\.json", "copied", "returns"),
-    File(r"restored\.json", "copied", "changes", "a set-back disk adds to it, too", new_key="changes"),
-    File(r"comity-node\.service", "left out", "lost", "it names paths of the old machine"),
+    FileRetentionRule(
+        r"node\.toml", "copied", "changes", "a restore puts the store and the secrets into the home"
+    ),
+    FileRetentionRule(r"card\.toml", "copied", "changes", new_key="changes"),
+    FileRetentionRule(r"coalition\.toml", "copied", "changes", new_key="changes", per_coalition=True),
+    FileRetentionRule(r"roots\.toml", "copied", "returns", per_coalition=True),
+    FileRetentionRule(r"roots/epoch-[0-9]{1,9}\.toml", "copied", "returns", per_coalition=True),
+    FileRetentionRule(r"left", "copied", "returns", per_coalition=True),
+    FileRetentionRule(r"reach\.json", "left out", "anew", per_coalition=True),
+    FileRetentionRule(r"proposals/.+", "left out", "anew", "the store has their records", per_coalition=True),
+    FileRetentionRule(
+        r"signed-successors\.json", "copied", "returns", "the organization never signs two successors"
+    ),
+    FileRetentionRule(r"observed\.json", "copied", "returns"),
+    FileRetentionRule(r"let-end\.json", "copied", "returns"),
+    FileRetentionRule(
+        r"restored\.json", "copied", "changes", "a set-back disk adds to it, too", new_key="changes"
+    ),
+    FileRetentionRule(r"comity-node\.service", "left out", "lost", "it names paths of the old machine"),
     # Records and notes
-    File(_STORE, "database", "changes", pruning="changes", new_key="changes", withdrawal="changes"),
-    File(r"agents\.sqlite3", "database", "returns", "it has what agents asked, and no rows that they got"),
-    File(r"subjects/[0-9a-f]{64}\.index", "large", "returns", "a person who has withdrawn may still ask"),
-    File(r"given-away/[0-9a-f]{32}\.json", "copied", "returns", "the copies outlast the node"),
-    File(r"(assets-of-partners|partner-assets|partner-copies)\.json", "left out", "anew", "they are caches"),
-    File(r"rules\.sha256", "left out", "anew", "only a local node has it"),
-    File(r"(governed\.json|has-run)", "left out", "anew", per_coalition=True),
-    File(r"extracts/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
-    File(r"shares\.json", "copied", "returns", "they wait for the confirmation", per_coalition=True),
-    File(r"partner-shares\.json", "copied", "returns", "partners then update it", per_coalition=True),
-    File(r"shared-by-partners\.json", "copied", "returns", "definitions name assets whose share has ended"),
-    File(r"shared/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
-    File(r"pooling/[0-9a-f]{64}\.offer", "copied", "returns"),
-    File(
+    FileRetentionRule(
+        _STORE, "database", "changes", pruning="changes", new_key="changes", withdrawal="changes"
+    ),
+    FileRetentionRule(
+        r"agents\.sqlite3", "database", "returns", "it has what agents asked, and no rows that they got"
+    ),
+    FileRetentionRule(
+        r"subjects/[0-9a-f]{64}\.index", "large", "returns", "a person who has withdrawn may still ask"
+    ),
+    FileRetentionRule(r"given-away/[0-9a-f]{32}\.json", "copied", "returns", "the copies outlast the node"),
+    FileRetentionRule(
+        r"(assets-of-partners|partner-assets|partner-copies)\.json", "left out", "anew", "they are caches"
+    ),
+    FileRetentionRule(r"rules\.sha256", "left out", "anew", "only a local node has it"),
+    FileRetentionRule(r"(governed\.json|has-run)", "left out", "anew", per_coalition=True),
+    FileRetentionRule(r"extracts/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
+    FileRetentionRule(
+        r"shares\.json", "copied", "returns", "they wait for the confirmation", per_coalition=True
+    ),
+    FileRetentionRule(
+        r"partner-shares\.json", "copied", "returns", "partners then update it", per_coalition=True
+    ),
+    FileRetentionRule(
+        r"shared-by-partners\.json", "copied", "returns", "definitions name assets whose share has ended"
+    ),
+    FileRetentionRule(r"shared/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
+    FileRetentionRule(r"pooling/[0-9a-f]{64}\.offer", "copied", "returns"),
+    FileRetentionRule(
         r"pooling/[0-9a-f]{64}\.figures",
         "large",
         "returns",
         "a site shows what has left",
         withdrawal="erased",
     ),
-    File(r"pooling/.+\.memory(-.+)?", "left out", "lost", "a copy would lack the answers since the backup"),
-    File(r"invitations/.+", "left out", "lost", "an invitation ends with its command"),
-    File(r"report-draft/.+", "left out", "lost", "the page writes each report anew"),
-    File(r"logs/.+", "left out", "lost"),
+    FileRetentionRule(
+        r"pooling/.+\.memory(-.+)?", "left out", "lost", "a copy would lack the answers since the backup"
+    ),
+    FileRetentionRule(r"invitations/.+", "left out", "lost", "an invitation ends with its command"),
+    FileRetentionRule(r"report-draft/.+", "left out", "lost", "the page writes each report anew"),
+    FileRetentionRule(r"logs/.+", "left out", "lost"),
     # Keys and secrets. The holder of a backup cannot sign, and cannot call the API.
-    File(rf"keys/node{_KEY}", "left out", "anew", new_key="changes"),
-    File(rf"keys/ballot.*{_KEY}", "left out", "lost", "earlier keys of the node", new_key="changes"),
-    File(rf"keys/(node|transport)\.(next|after-theft){_KEY}", "left out", "lost", new_key="changes"),
-    File(rf"keys/transport{_KEY}", "copied", "returns", "only a theft or a loss replaces it"),
-    File(r"keys/organization\.pem", "left out", "lost"),
-    File(r"keys/organization\.pub\.json", "copied", "returns"),
-    File(r"keys/(devices\.json|salt\.secret)", "left out", "anew", "they serve a key that is in a device"),
-    File(r"keys/data\.secret", "copied", "returns", "pseudonyms and indexes rest on it"),
-    File(rf"keys/{SHARED_KEY}", "copied", "returns"),
-    File(r"keys/sealing(-[0-9a-f]{16}\.secret|\.ids)", "copied", "returns", "a backup makes the secret"),
-    File(r"notify-secret|openlineage-token", "copied", "returns", "the settings may have them elsewhere"),
-    File(r"login\.secret", "left out", "lost", "its holder could act as the page"),
-    File(r"tokens/(bridge|operator|reader)", "left out", "anew"),
-    File(r"workers/.+", "left out", "lost", "a token may have been revoked since the backup"),
+    FileRetentionRule(rf"keys/node{_KEY}", "left out", "anew", new_key="changes"),
+    FileRetentionRule(
+        rf"keys/ballot.*{_KEY}", "left out", "lost", "earlier keys of the node", new_key="changes"
+    ),
+    FileRetentionRule(
+        rf"keys/(node|transport)\.(next|after-theft){_KEY}", "left out", "lost", new_key="changes"
+    ),
+    FileRetentionRule(rf"keys/transport{_KEY}", "copied", "returns", "only a theft or a loss replaces it"),
+    FileRetentionRule(r"keys/organization\.pem", "left out", "lost"),
+    FileRetentionRule(r"keys/organization\.pub\.json", "copied", "returns"),
+    FileRetentionRule(
+        r"keys/(devices\.json|salt\.secret)", "left out", "anew", "they serve a key that is in a device"
+    ),
+    FileRetentionRule(r"keys/data\.secret", "copied", "returns", "pseudonyms and indexes rest on it"),
+    FileRetentionRule(rf"keys/{SHARED_KEY}", "copied", "returns"),
+    FileRetentionRule(
+        r"keys/sealing(-[0-9a-f]{16}\.secret|\.ids)", "copied", "returns", "a backup makes the secret"
+    ),
+    FileRetentionRule(
+        r"notify-secret|openlineage-token", "copied", "returns", "the settings may have them elsewhere"
+    ),
+    FileRetentionRule(r"login\.secret", "left out", "lost", "its holder could act as the page"),
+    FileRetentionRule(r"tokens/(bridge|operator|reader)", "left out", "anew"),
+    FileRetentionRule(r"workers/.+", "left out", "lost", "a token may have been revoked since the backup"),
     # Files of a process, and drafts that a killed process has left
-    File(r"node\.sock|process\.lock|\.signed-successors\.json\.lock", "left out", "anew"),
-    File(rf"({_STORE}|agents\.sqlite3)(\.lock|-wal|-shm|-journal)", "left out", "anew"),
-    File(r"((keys|tokens)/)?\.gitignore", "left out", "anew"),
-    File(r"(.+/)?\..+\.[0-9a-f]{16}|subjects/.+\.part|\..+\.partial", "left out", "lost"),
+    FileRetentionRule(r"node\.sock|process\.lock|\.signed-successors\.json\.lock", "left out", "anew"),
+    FileRetentionRule(rf"({_STORE}|agents\.sqlite3)(\.lock|-wal|-shm|-journal)", "left out", "anew"),
+    FileRetentionRule(r"((keys|tokens)/)?\.gitignore", "left out", "anew"),
+    FileRetentionRule(r"(.+/)?\..+\.[0-9a-f]{16}|subjects/.+\.part|\..+\.partial", "left out", "lost"),
 )
 """A backup looks for its files part by part. The names of other files only have to match as a whole."""
 
@@ -143,46 +175,46 @@ _INTENT_IS_GONE: Final = _WITHOUT_RECORD.format("id", "intent")
 
 TABLES: Final = {
     # Records, and their indices. Every actuation stays, so `versions` and `heads` do.
-    "records": Table(pruning="unneeded"),
-    "subjects": Table(pruning=_ROW_IS_GONE, pruned_by="subject"),
-    "inputs": Table(pruning=_ROW_IS_GONE, pruned_by="version"),
-    "once": Table(pruning=_ROW_IS_GONE, pruned_by="slot"),
-    "outputs": Table(pruning=_ROW_IS_GONE),
-    "versions": Table(),
-    "heads": Table(withdrawal="changes"),
+    "records": TableRetentionRule(pruning="unneeded"),
+    "subjects": TableRetentionRule(pruning=_ROW_IS_GONE, pruned_by="subject"),
+    "inputs": TableRetentionRule(pruning=_ROW_IS_GONE, pruned_by="version"),
+    "once": TableRetentionRule(pruning=_ROW_IS_GONE, pruned_by="slot"),
+    "outputs": TableRetentionRule(pruning=_ROW_IS_GONE),
+    "versions": TableRetentionRule(),
+    "heads": TableRetentionRule(withdrawal="changes"),
     # Requests, and what they have left
-    "intents": Table(pruning=_INTENT_IS_GONE, pruned_by="intent"),
-    "runs": Table(pruning=_INTENT_IS_GONE, pruned_by="intent"),
-    "withheld": Table(pruning=_INTENT_IS_GONE, pruned_by="intent", withdrawal="erased"),
-    "observations": Table(),
-    "sources": Table(),
-    "file_lists": Table(pruning="digest NOT IN (SELECT value FROM sources, json_each(lists))"),
-    "requests": Table(),
+    "intents": TableRetentionRule(pruning=_INTENT_IS_GONE, pruned_by="intent"),
+    "runs": TableRetentionRule(pruning=_INTENT_IS_GONE, pruned_by="intent"),
+    "withheld": TableRetentionRule(pruning=_INTENT_IS_GONE, pruned_by="intent", withdrawal="erased"),
+    "observations": TableRetentionRule(),
+    "sources": TableRetentionRule(),
+    "file_lists": TableRetentionRule(pruning="digest NOT IN (SELECT value FROM sources, json_each(lists))"),
+    "requests": TableRetentionRule(),
     # The logs. A new key begins a new log behind the old one.
-    "leaves": Table(),
-    "subtrees": Table(),
-    "logs": Table(),
-    "checkpoints": Table(),
-    "witnessed": Table(),
-    "cosigned": Table(),
+    "leaves": TableRetentionRule(),
+    "subtrees": TableRetentionRule(),
+    "logs": TableRetentionRule(),
+    "checkpoints": TableRetentionRule(),
+    "witnessed": TableRetentionRule(),
+    "cosigned": TableRetentionRule(),
     # The outbox of OpenLineage. A restored node sends again what it has sent since the backup.
-    "lineage_outbox": Table(),
-    "lineage_failures": Table(),
-    "datasets": Table(),
-    "returned": Table(),
+    "lineage_outbox": TableRetentionRule(),
+    "lineage_failures": TableRetentionRule(),
+    "datasets": TableRetentionRule(),
+    "returned": TableRetentionRule(),
     # Notes about the store itself
-    "facts": Table("renewed", new_key="changes"),
-    "cursors": Table(),
-    "verified_marks": Table("renewed", new_key="changes"),
-    "losses": Table("renewed"),
-    "regained": Table("renewed"),
-    "ballots_recalled": Table("renewed"),
-    "carried_over": Table("renewed"),
+    "facts": TableRetentionRule("renewed", new_key="changes"),
+    "cursors": TableRetentionRule(),
+    "verified_marks": TableRetentionRule("renewed", new_key="changes"),
+    "losses": TableRetentionRule("renewed"),
+    "regained": TableRetentionRule("renewed"),
+    "ballots_recalled": TableRetentionRule("renewed"),
+    "carried_over": TableRetentionRule("renewed"),
 }
 """The tables of each store, and `requests` of `agents.sqlite3`. A condition calls its table `pruned`."""
 
 
-def fate_of(name: str) -> File | None:
+def fate_of(name: str) -> FileRetentionRule | None:
     """The fate of a file, by its path in the home; None if a node writes no such file."""
     return next((file for file in FILES for pattern in file.names if re.fullmatch(pattern, name)), None)
 

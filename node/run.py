@@ -22,32 +22,32 @@ import trio
 
 from comity import __version__
 from comity.gossip.gossip import topic_of
-from comity.gossip.transport import Handler
-from comity.node.agents.runners import Runners
+from comity.gossip.transport import RequestHandler
+from comity.node.agents.runners import RunnerManager
 from comity.node.api.context import ApiDependencies, RequestContext
 from comity.node.api.http_server import serve_on_socket
 from comity.node.api.share_service import ShareService
 from comity.node.api.withdrawal_period_expiry import end_periods_within
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.asset_coverage import reach_of, write_note
-from comity.node.coalition.invitations import Invitations, InvitingCoalition
+from comity.node.coalition.invitations import InvitationServer, InvitingCoalition
 from comity.node.core.core import CoalitionCore
-from comity.node.core.covered_assets import Reach
+from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.core.gossip_task import GossipTask
 from comity.node.core.outside_witness import OutsideWitness
 from comity.node.core.peers import PeerTracker
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.core.witnessing import WitnessTask
-from comity.node.core.worker_thread import LANE, Worker
+from comity.node.core.worker_thread import LANE, WorkerThread
 from comity.node.maintenance.coalition_store_repair import repair_twins
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.peer_proxy import connector
-from comity.node.node_dir.shared_files import SharedFiles
-from comity.node.notify.change_polling import Watch
-from comity.node.periodic_tasks import LOOK_EVERY_S, Upkeep
+from comity.node.node_dir.shared_files import SharedFileStore
+from comity.node.notify.change_polling import ChangeWatcher
+from comity.node.periodic_tasks import LOOK_EVERY_S, PeriodicTasks
 from comity.node.pooling.site import Site
 from comity.node.startup import (
-    HomeContents,
+    NodeDirectoryContents,
     note_reach,
     open_core,
     open_cores,
@@ -55,30 +55,41 @@ from comity.node.startup import (
     read_home_contents,
     read_membership,
 )
-from comity.node.store.agent_requests import AgentRequests
+from comity.node.store.agent_requests import AgentRequestStore
 from comity.node.store.queries import Store
 from comity.node.store.rows import DAY_S
-from comity.node.telemetry.instrumented_transport import RunningTransport, WatchedTransport, watched_handler
+from comity.node.telemetry.instrumented_transport import (
+    InstrumentedTransport,
+    RunnableTransport,
+    watched_handler,
+)
 from comity.node.telemetry.log_lines import rejoin_libp2p
 from comity.node.telemetry.metrics import Metrics
-from comity.node.telemetry.metrics_at_scrape import Facts
+from comity.node.telemetry.metrics_at_scrape import MetricsExporter
 from comity.node.telemetry.signals import ended_by_signal
-from comity.node.telemetry.systemd import Readiness
+from comity.node.telemetry.systemd import SystemdNotifier
 from comity.node.voucher_collector import carry
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 
 if TYPE_CHECKING:
     from comity.node.api.context import RequestContext
     from comity.node.notify.notifications import Notifier
-    from comity.node.web_ui.app import Page, ShownCoalition
+    from comity.node.web_ui.app import WebUi, WebUiCoalition
 
-__all__ = ["HomeContents", "MakeTransport", "Ready", "libp2p_transport", "read_home_contents", "run_node"]
+__all__ = [
+    "NodeDirectoryContents",
+    "NodeReadyInfo",
+    "TransportFactory",
+    "libp2p_transport",
+    "read_home_contents",
+    "run_node",
+]
 
 log = structlog.get_logger("comity.node")
 
 
 @dataclass(frozen=True, slots=True)
-class Ready:
+class NodeReadyInfo:
     """The names, epoch and addresses that a node reports once it answers."""
 
     member: str
@@ -89,11 +100,11 @@ class Ready:
     socket: Path
 
 
-MakeTransport = Callable[[HomeContents, Handler], RunningTransport]
-MakeStore = Callable[[Path], Store]
+TransportFactory = Callable[[NodeDirectoryContents, RequestHandler], RunnableTransport]
+StoreFactory = Callable[[Path], Store]
 
 
-def libp2p_transport(house: HomeContents, handler: Handler) -> RunningTransport:
+def libp2p_transport(house: NodeDirectoryContents, handler: RequestHandler) -> RunnableTransport:
     """Make the libp2p transport. It imports libp2p only here, because that takes seconds."""
     from comity.gossip.libp2p_gossip import GossipSettings
     from comity.gossip.libp2p_transport import Libp2pTransport
@@ -117,7 +128,7 @@ def libp2p_transport(house: HomeContents, handler: Handler) -> RunningTransport:
     )
 
 
-def sqlite_store(readiness: Readiness, path: Path) -> Store:
+def sqlite_store(readiness: SystemdNotifier, path: Path) -> Store:
     def upgrading(percent: int) -> None:
         log.info("store_upgrading", store=str(path), percent=percent)
         readiness.still_starting(f"upgrading {path.name}: {percent}%")
@@ -126,14 +137,14 @@ def sqlite_store(readiness: Readiness, path: Path) -> Store:
 
 
 async def run_node(
-    house: HomeContents,
+    house: NodeDirectoryContents,
     *,
-    ready: Callable[[Ready], None],
+    ready: Callable[[NodeReadyInfo], None],
     clock: Clock | None = None,
-    make_store: MakeStore | None = None,
-    make_transport: MakeTransport = libp2p_transport,
+    make_store: StoreFactory | None = None,
+    make_transport: TransportFactory = libp2p_transport,
     stop: trio.Event | None = None,
-    readiness: Readiness | None = None,
+    readiness: SystemdNotifier | None = None,
     idle_s: float = math.inf,
 ) -> None:
     """Run a node until `stop` is set, or until a signal ends it if `stop` is None.
@@ -148,7 +159,7 @@ async def run_node(
         StoreError: the disk failed, or another process holds the store.
     """
     try:
-        manager = readiness or Readiness()
+        manager = readiness or SystemdNotifier()
         make_store = make_store or partial(sqlite_store, manager)
         await _run(house, ready, clock or SystemClock(), make_store, make_transport, stop, manager, idle_s)
     except BaseExceptionGroup as group:
@@ -173,20 +184,20 @@ def _first_error(error: BaseException) -> BaseException:
 
 
 async def _run(
-    house: HomeContents,
-    ready: Callable[[Ready], None],
+    house: NodeDirectoryContents,
+    ready: Callable[[NodeReadyInfo], None],
     clock: Clock,
-    make_store: MakeStore,
-    make_transport: MakeTransport,
+    make_store: StoreFactory,
+    make_transport: TransportFactory,
     stop: trio.Event | None,
-    readiness: Readiness,
+    readiness: SystemdNotifier,
     idle_s: float,
 ) -> None:
     metrics = Metrics()
-    worker = Worker(f"comity {house.config.member}", metrics.call_seconds.observe)
+    worker = WorkerThread(f"comity {house.config.member}", metrics.call_seconds.observe)
     opened: list[Store] = []
-    requests = AgentRequests(house.home.agent_requests, house.config.agents_days * DAY_S)
-    failed: dict[Home, str] = {}
+    requests = AgentRequestStore(house.home.agent_requests, house.config.agents_days * DAY_S)
+    failed: dict[NodeDirectory, str] = {}
     ended: trio.Event | None = None
 
     def store_at(path: Path) -> Store:
@@ -235,7 +246,7 @@ async def _run(
             log.info("node_stopped", node=house.config.node)
 
 
-def _written_at(home: Home) -> int:
+def _written_at(home: NodeDirectory) -> int:
     """When the file of a coalition was last written; 0 if there is none."""
     with suppress(OSError):
         return home.coalition.stat().st_mtime_ns
@@ -243,13 +254,13 @@ def _written_at(home: Home) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _CoalitionComponents:
     """The node's part in one coalition."""
 
-    upkeep: Upkeep
-    transport: WatchedTransport
+    upkeep: PeriodicTasks
+    transport: InstrumentedTransport
     attendance: PeerTracker
-    watch: Watch
+    watch: ChangeWatcher
     witnessing: WitnessTask
 
 
@@ -263,29 +274,35 @@ class _Node:
         _out: the coalitions that are out, each with the time of its file. A new file is tried again.
     """
 
-    house: HomeContents
-    worker: Worker
+    house: NodeDirectoryContents
+    worker: WorkerThread
     metrics: Metrics
     nursery: trio.Nursery
-    open: Callable[[HomeContents], CoalitionCore]
-    agent_requests: AgentRequests
-    failed: dict[Home, str]
+    open: Callable[[NodeDirectoryContents], CoalitionCore]
+    agent_requests: AgentRequestStore
+    failed: dict[NodeDirectory, str]
     has_given_up: bool = False
-    _out: dict[Home, tuple[Reach, int]] = field(default_factory=dict[Home, tuple[Reach, int]])
-    _services: dict[Home, Service] = field(default_factory=dict[Home, Service])
-    _parts: dict[Service, _Part] = field(default_factory=dict[Service, _Part])
+    _out: dict[NodeDirectory, tuple[CoalitionCoverage, int]] = field(
+        default_factory=dict[NodeDirectory, tuple[CoalitionCoverage, int]]
+    )
+    _services: dict[NodeDirectory, CoalitionService] = field(
+        default_factory=dict[NodeDirectory, CoalitionService]
+    )
+    _parts: dict[CoalitionService, _CoalitionComponents] = field(
+        default_factory=dict[CoalitionService, _CoalitionComponents]
+    )
     _contexts: dict[bytes, RequestContext] = field(default_factory=dict[bytes, "RequestContext"])
-    _shown: dict[str, ShownCoalition] = field(default_factory=dict[str, "ShownCoalition"])
+    _shown: dict[str, WebUiCoalition] = field(default_factory=dict[str, "WebUiCoalition"])
     _inviting: dict[str, InvitingCoalition] = field(default_factory=dict[str, InvitingCoalition])
     _has_no_port: bool = False
     _served: trio.Event = field(default_factory=trio.Event)
     _joining: trio.Lock = field(default_factory=trio.Lock)
 
     @property
-    def first(self) -> Service:
+    def first(self) -> CoalitionService:
         return next(iter(self._services.values()))
 
-    async def begin(self, make_transport: MakeTransport) -> None:
+    async def begin(self, make_transport: TransportFactory) -> None:
         """Open every coalition, and start the servers. No step is decided before all policies are known."""
         cores, out = await self.worker.run(partial(open_cores, self.open, self.house, self.failed))
         services = {await self.worker.run(partial(self._add, house, core)): house for house, core in cores}
@@ -299,7 +316,7 @@ class _Node:
             (other for other in services if not (other.core.is_alone or services[other].is_past)), self.first
         )
         handler = watched_handler(leading.handle_request, self.metrics)
-        transport = WatchedTransport(make_transport(services[leading], handler), self.metrics)
+        transport = InstrumentedTransport(make_transport(services[leading], handler), self.metrics)
         await self._take_part(services.pop(leading), leading, transport)
         for service, house in services.items():
             await self._take_part(house, service)
@@ -312,9 +329,9 @@ class _Node:
         self.nursery.start_soon(self.sharing.follow, self.first)
         self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
 
-    def _add(self, house: HomeContents, core: CoalitionCore) -> Service:
+    def _add(self, house: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
         """Put a core beside the others. Runs in the worker's thread."""
-        service, others = Service(core, self.worker), list(self._services.values())
+        service, others = CoalitionService(core, self.worker), list(self._services.values())
         if others:
             self.first.core.coalitions.add(core)
         service.beside = others
@@ -325,7 +342,7 @@ class _Node:
         core.coalitions.out = [reach for reach, _ in self._out.values()]
         return service
 
-    def _mark_unavailable(self, home: Home, problem: str) -> None:
+    def _mark_unavailable(self, home: NodeDirectory, problem: str) -> None:
         """Hold back all steps that a coalition has a say on, and say why. Runs in the worker's thread."""
         reach = msgspec.structs.replace(reach_of(home), problem=problem)
         self._out[home] = reach, _written_at(home)
@@ -335,7 +352,7 @@ class _Node:
         with suppress(ConfigError):
             write_note(home, reach)
 
-    def _restart_without(self, home: Home, error: Exception) -> None:
+    def _restart_without(self, home: NodeDirectory, error: Exception) -> None:
         """Have the node restart without the failed coalition, if it is a member of another that has not failed.
 
         A call of one coalition may use the store of another. So the file in a `StoreError` decides which failed.
@@ -353,7 +370,10 @@ class _Node:
             self.nursery.cancel_scope.cancel()
 
     async def _take_part(
-        self, house: HomeContents, service: Service, transport: WatchedTransport | None = None
+        self,
+        house: NodeDirectoryContents,
+        service: CoalitionService,
+        transport: InstrumentedTransport | None = None,
     ) -> None:
         """Start the tasks of one coalition. Without a transport, it uses the connections that the node has."""
         core = service.core
@@ -361,11 +381,11 @@ class _Node:
             handler = watched_handler(service.handle_request, self.metrics)
             transport = next(iter(self._parts.values())).transport.for_coalition(core.coalition, handler)
         outside = [OutsideWitness(core, it.key, it.url, it.monitor) for it in house.config.witness_outside]
-        part = _Part(
-            Upkeep(house, core, service, transport),
+        part = _CoalitionComponents(
+            PeriodicTasks(house, core, service, transport),
             transport,
             PeerTracker(core.clock),
-            Watch(service),
+            ChangeWatcher(service),
             WitnessTask(service, outside, by_partners=house.config.witness_partners),
         )
         self._parts[service] = part
@@ -373,14 +393,14 @@ class _Node:
         self._inviting[core.coalition.hex()] = InvitingCoalition(service, transport, part.upkeep.addresses)
         self._contexts[core.coalition] = self._request_context(service)
         if house.config.page_listen:
-            from comity.node.web_ui.app import ShownCoalition
+            from comity.node.web_ui.app import WebUiCoalition
 
-            self._shown[core.coalition.hex()] = ShownCoalition(
+            self._shown[core.coalition.hex()] = WebUiCoalition(
                 service, part.watch, part.upkeep.listens, part.attendance.seen, self.runners, self.site
             )
 
     async def _run_part(
-        self, house: HomeContents, service: Service, *, task_status: trio.TaskStatus[None]
+        self, house: NodeDirectoryContents, service: CoalitionService, *, task_status: trio.TaskStatus[None]
     ) -> None:
         """Run the tasks of one coalition, until one of them fails."""
         LANE.set(service)
@@ -393,7 +413,9 @@ class _Node:
                 self._restart_without(house.home, exc)
             raise
 
-    async def _start_tasks(self, nursery: trio.Nursery, house: HomeContents, service: Service) -> None:
+    async def _start_tasks(
+        self, nursery: trio.Nursery, house: NodeDirectoryContents, service: CoalitionService
+    ) -> None:
         part, config = self._parts[service], house.config
         transport = part.transport
         nursery.start_soon(part.attendance.watch, transport, config.node)
@@ -422,7 +444,7 @@ class _Node:
         nursery.start_soon(self._witness, part.witnessing)
         nursery.start_soon(self._answer_questions, service)
 
-    async def _answer_questions(self, service: Service) -> None:
+    async def _answer_questions(self, service: CoalitionService) -> None:
         # The runner of a site needs the local API.
         await self._served.wait()
         service.replying = partial(self.site.reply, service)
@@ -453,7 +475,7 @@ class _Node:
                         await self._take_part(*opened)
                         log.info("coalition_joined", coalition=opened[1].core.coalition.hex())
 
-    def _open_later(self, home: Home) -> tuple[HomeContents, Service] | None:
+    def _open_later(self, home: NodeDirectory) -> tuple[NodeDirectoryContents, CoalitionService] | None:
         """Open a coalition beside those that run; None if it is out. Runs in the worker's thread."""
         try:
             for service in self._services.values():
@@ -471,17 +493,17 @@ class _Node:
             await trio.sleep(LOOK_EVERY_S)
             await self.open_joined()
 
-    def ready(self) -> Ready:
+    def ready(self) -> NodeReadyInfo:
         """Log that the node is ready, and return the facts for the program that has started it."""
         config, home, core = self.house.config, self.house.home, self.first.core
         node, coalition, epoch = config.node, core.coalition.hex(), core.holdings.epoch.number
         log.info("node_ready", node=node, coalition=coalition, epoch=epoch, version=__version__)
         listens = self._parts[self.first].upkeep.listens()
-        return Ready(config.member, node, coalition, epoch, listens, home.socket.absolute())
+        return NodeReadyInfo(config.member, node, coalition, epoch, listens, home.socket.absolute())
 
     @cached_property
-    def facts(self) -> Facts:
-        return Facts(
+    def facts(self) -> MetricsExporter:
+        return MetricsExporter(
             self.metrics,
             self.first,
             stores=lambda: [home.store_at(self.house.config.store) for home in self._services],
@@ -491,8 +513,8 @@ class _Node:
         )
 
     @cached_property
-    def runners(self) -> Runners:
-        return Runners(self.house.home, self.house.config)
+    def runners(self) -> RunnerManager:
+        return RunnerManager(self.house.home, self.house.config)
 
     @cached_property
     def site(self) -> Site:
@@ -500,13 +522,13 @@ class _Node:
 
     @cached_property
     def sharing(self) -> ShareService:
-        return ShareService(SharedFiles(self.house.home.shared_files, self.house.config.shares_bytes_max))
+        return ShareService(SharedFileStore(self.house.home.shared_files, self.house.config.shares_bytes_max))
 
     @cached_property
-    def invitations(self) -> Invitations:
-        return Invitations(self.house.home, self._inviting, self.nursery)
+    def invitations(self) -> InvitationServer:
+        return InvitationServer(self.house.home, self._inviting, self.nursery)
 
-    def _request_context(self, service: Service) -> RequestContext:
+    def _request_context(self, service: CoalitionService) -> RequestContext:
         """The values that both servers of the API share, for one coalition."""
         part = self._parts[service]
         dependencies = ApiDependencies(
@@ -535,9 +557,9 @@ class _Node:
         config, context = self.house.config, self._contexts[self.first.core.coalition]
         await self.nursery.start(serve_on_socket, create_app(context), self.house.home.socket)
         if config.workers_listen:
-            from comity.node.api.worker_port import WorkerPort
+            from comity.node.api.worker_port import WorkerApiServer
 
-            workers = WorkerPort(self.house.home, config, context.core.clock)
+            workers = WorkerApiServer(self.house.home, config, context.core.clock)
             host, port = await self.nursery.start(workers.serve, create_worker_app(context))
             log.info("workers_served", host=host, port=port)
         if config.metrics_listen:
@@ -550,20 +572,20 @@ class _Node:
             log.info("page_served", host=host, port=port)
 
     @cached_property
-    def page(self) -> Page:
+    def page(self) -> WebUi:
         """The web page for people. It exists even if the settings turn the page off."""
-        from comity.node.node_dir.oidc_client import Provider
-        from comity.node.web_ui.app import Page
-        from comity.node.web_ui.reports import Reports
-        from comity.node.web_ui.sessions import Sessions
+        from comity.node.node_dir.oidc_client import OidcProvider
+        from comity.node.web_ui.app import WebUi
+        from comity.node.web_ui.reports import ReportGenerator
+        from comity.node.web_ui.sessions import SessionStore
 
         config = self.house.config
-        sessions = Sessions(trio.current_time, hours=config.page_session_hours)
-        provider = Provider(self.house.home.path, config) if config.login_issuer else None
-        reports = Reports(self.house.home.path)
-        return Page(self._shown, self.facts.count_request, config.page_address, sessions, provider, reports)
+        sessions = SessionStore(trio.current_time, hours=config.page_session_hours)
+        provider = OidcProvider(self.house.home.path, config) if config.login_issuer else None
+        reports = ReportGenerator(self.house.home.path)
+        return WebUi(self._shown, self.facts.count_request, config.page_address, sessions, provider, reports)
 
-    def _notifier(self, service: Service) -> Notifier:
+    def _notifier(self, service: CoalitionService) -> Notifier:
         from comity.node.notify.notifications import Notifier
 
         part = self._parts[service]

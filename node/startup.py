@@ -12,40 +12,40 @@ from pathlib import Path
 
 import structlog
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import SigningKey, key_id
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.state_machines.record_set import Admission
+from comity.attestation.state_machines.record_set import AdmissionResult
 from comity.node.access_checks.authorization import may_roll_back_to
 from comity.node.client.problems import join_sentences
 from comity.node.clock import Clock
-from comity.node.coalition.asset_coverage import CoveredAssetsKeeper, reach_of
+from comity.node.coalition.asset_coverage import CoverageFileUpdater, reach_of
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.epoch_signing import certificate_for, epoch_of
 from comity.node.coalition.memberships import memberships, taken_part_in, unreadable
 from comity.node.core.coalitions import set_back
 from comity.node.core.control_records import controls
 from comity.node.core.core import CoalitionCore, CoreCallbacks
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.lost_records import MARGIN_S, lost_since
-from comity.node.core.own_log import OwnLog
+from comity.node.core.own_log import NodeLog
 from comity.node.intents.execution import sealing_keys, vouchers
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
 from comity.node.maintenance.disk_revert import is_set_back, note_set_back
 from comity.node.maintenance.proposal_files import resume_proposals
 from comity.node.node_dir.config import Config, read_config
 from comity.node.node_dir.keystore import load_seed, salt_key_of
-from comity.node.node_dir.node_directory import NODE_KEY, TRANSPORT_KEY, Home
+from comity.node.node_dir.node_directory import NODE_KEY, TRANSPORT_KEY, NodeDirectory
 from comity.node.node_dir.private_files import write_file
 from comity.node.node_dir.restore_history import follow_restores, read_restores, renew_command
 from comity.node.node_dir.secret_files import read_bearer_token, read_secret
 from comity.node.node_dir.share_state import read_partner_shares, read_shares
 from comity.node.node_dir.tokens import read_tokens
 from comity.node.store.queries import Store
-from comity.node.store.state_rows import Loss
-from comity.node.telemetry.instrumented_core import WatchedCore
+from comity.node.store.state_rows import RecordLossRow
+from comity.node.telemetry.instrumented_core import InstrumentedCore
 from comity.node.telemetry.metrics import Metrics
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ComityError, ConfigError, StoreError, VerificationError
 from comity.protocol.limits import ASK_AHEAD_S
@@ -59,7 +59,7 @@ log = structlog.get_logger("comity.node")
 
 
 @dataclass(frozen=True, slots=True)
-class HomeContents:
+class NodeDirectoryContents:
     """Everything that a node reads from its home, for one coalition. The repr leaves out the secrets.
 
     Attributes:
@@ -70,7 +70,7 @@ class HomeContents:
         is_past: whether the organization takes part in other coalitions, and in this one no longer.
     """
 
-    home: Home
+    home: NodeDirectory
     config: Config
     file: CoalitionFile
     node_seed: bytes = field(repr=False)
@@ -79,32 +79,32 @@ class HomeContents:
     notify_secret: bytes = field(default=b"", repr=False)
     openlineage_token: bytes = field(default=b"", repr=False)
     ballot_seeds: tuple[bytes, ...] = field(default=(), repr=False)
-    further: tuple[HomeContents, ...] = ()
+    further: tuple[NodeDirectoryContents, ...] = ()
     is_past: bool = False
-    unreadable: tuple[tuple[Home, ConfigError], ...] = ()
+    unreadable: tuple[tuple[NodeDirectory, ConfigError], ...] = ()
     may_have_ended: bool = False
     is_for_command: bool = False
 
 
-class CertificateEndedError(ConfigError):
+class CertificateExpiredError(ConfigError):
     """The node's certificate in a coalition has ended, or the clock is ahead."""
 
 
-def read_home_contents(home: Home) -> HomeContents:
+def read_home_contents(home: NodeDirectory) -> NodeDirectoryContents:
     """Read a home.
 
     Raises:
         ConfigError: something is missing, malformed, or readable by others; the message says what to do.
     """
     home.require_private()
-    home, config = Home(home.path), read_config(home.config)
+    home, config = NodeDirectory(home.path), read_config(home.config)
     if not home.places():
         raise ConfigError(
             f"The node in {home.path} is not in a coalition yet. Create one with `comity coalition new`, or"
             " join one with `comity coalition join FILE`."
         )
     joined = memberships(home) if home.has_several else []
-    first = HomeContents(
+    first = NodeDirectoryContents(
         home=home,
         config=config,
         file=joined[0].file if joined else read_coalition(home.coalition),
@@ -124,7 +124,7 @@ def read_home_contents(home: Home) -> HomeContents:
     return replace(own, further=tuple(further), unreadable=tuple(unreadable(home).items()))
 
 
-def read_membership(first: HomeContents, home: Home) -> HomeContents:
+def read_membership(first: NodeDirectoryContents, home: NodeDirectory) -> NodeDirectoryContents:
     """Read a coalition that a home has joined while its node runs.
 
     Raises:
@@ -136,7 +136,7 @@ def read_membership(first: HomeContents, home: Home) -> HomeContents:
 
 
 def open_core(
-    make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, house: HomeContents
+    make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, house: NodeDirectoryContents
 ) -> CoalitionCore:
     """Open the store of a coalition, and build the core on it. Runs in the worker's thread.
 
@@ -164,8 +164,10 @@ def open_core(
 
 
 def open_cores(
-    open_one: Callable[[HomeContents], CoalitionCore], house: HomeContents, failed: Mapping[Home, str]
-) -> tuple[list[tuple[HomeContents, CoalitionCore]], dict[Home, str]]:
+    open_one: Callable[[NodeDirectoryContents], CoalitionCore],
+    house: NodeDirectoryContents,
+    failed: Mapping[NodeDirectory, str],
+) -> tuple[list[tuple[NodeDirectoryContents, CoalitionCore]], dict[NodeDirectory, str]]:
     """Open the coalitions of a home. Return those that are open, and for each other one the reason.
 
     Args:
@@ -177,10 +179,10 @@ def open_cores(
     houses = [part for part in (house, *house.further) if part.home not in failed]
     if not house.home.has_several:
         return [(house, open_one(house))], {}
-    cores: dict[Home, CoalitionCore] = {}
-    errors: dict[Home, Exception] = dict(house.unreadable)
+    cores: dict[NodeDirectory, CoalitionCore] = {}
+    errors: dict[NodeDirectory, Exception] = dict(house.unreadable)
 
-    def attempt(contents: HomeContents) -> None:
+    def attempt(contents: NodeDirectoryContents) -> None:
         try:
             cores[contents.home] = open_one(contents)
             errors.pop(contents.home, None)
@@ -197,7 +199,7 @@ def open_cores(
         kind = StoreError if isinstance(error, StoreError) else ConfigError
         raise kind(f"Cannot open the coalition {reach_of(home).name}: {problem_in(error)}") from error
     for home_contents in houses:
-        if isinstance(errors.get(home_contents.home), CertificateEndedError):
+        if isinstance(errors.get(home_contents.home), CertificateExpiredError):
             attempt(replace(home_contents, may_have_ended=True))
     out = {home: problem_in(error) for home, error in errors.items()} | dict(failed)
     return [(part, cores[part.home]) for part in houses if part.home in cores], out
@@ -212,17 +214,17 @@ def problem_in(error: BaseException) -> str:
     )
 
 
-class _HomeCore(WatchedCore):
+class _NodeDirectoryCore(InstrumentedCore):
     """A core that adds the asset of each own version that it admits to the home's note of its reach."""
 
-    keeper: CoveredAssetsKeeper | None = None
+    keeper: CoverageFileUpdater | None = None
 
-    def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
+    def _admission(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
         admission = super()._admission(offered, source)
         own = (record for record in admission.admitted if record.member == self.identity.member)
         if self.keeper is not None:
             with _as_store_error():
-                self.keeper.add(version.body.asset for version in only(Actuation, own))
+                self.keeper.add(version.body.asset for version in only(MaterializationRecord, own))
         return admission
 
 
@@ -232,7 +234,7 @@ def note_reach(core: CoalitionCore) -> None:
     Raises:
         StoreError: the note cannot be written. The node must not go on with a note that says too little.
     """
-    if isinstance(core, _HomeCore) and core.keeper is not None:
+    if isinstance(core, _NodeDirectoryCore) and core.keeper is not None:
         with _as_store_error():
             core.keeper.follow(core)
 
@@ -245,7 +247,7 @@ def _as_store_error() -> Generator[None]:
         raise StoreError(str(exc)) from exc
 
 
-def _has_run_before(house: HomeContents) -> bool:
+def _has_run_before(house: NodeDirectoryContents) -> bool:
     """Return whether this organization may have run a node before, here or elsewhere.
 
     Such a node may have written records that a new store lacks.
@@ -257,7 +259,7 @@ def _has_run_before(house: HomeContents) -> bool:
 
 
 def build_core(
-    house: HomeContents, store: Store, clock: Clock, metrics: Metrics | None = None
+    house: NodeDirectoryContents, store: Store, clock: Clock, metrics: Metrics | None = None
 ) -> CoalitionCore:
     """Build the node's core on its store, and admit the records of the coalition file. Runs in the worker's thread.
 
@@ -287,20 +289,20 @@ def build_core(
     if not house.is_past:
         try:
             _require_time(clock.now(), certificate, epochs)
-        except CertificateEndedError as exc:
+        except CertificateExpiredError as exc:
             if not house.may_have_ended:
                 raise
             # As in a node that runs while its certificate ends: its records are known, and its votes do not count.
             _log_ended(house, exc)
-    author = Author(config.member, signer, salt_key_of(house.node_seed), certificate.id, coalition)
+    author = SigningIdentity(config.member, signer, salt_key_of(house.node_seed), certificate.id, coalition)
     earlier = tuple(SigningKey.from_seed(seed) for seed in house.ballot_seeds)
-    identity = Identity(config.member, config.node, author, config.automation, earlier)
-    own = OwnLog(identity, store, clock)
+    identity = NodeIdentity(config.member, config.node, author, config.automation, earlier)
+    own = NodeLog(identity, store, clock)
     has_stopped = _has_stopped_signing(house, own, signer.key_id)
     _begin_log(house, own, store, certificates, clock.now(), may_sign=not has_stopped)
     store.put((*file.of_kind("commit"), *epochs), durable=True)
     try:
-        core = _HomeCore(
+        core = _NodeDirectoryCore(
             metrics or Metrics(),
             identity,
             store,
@@ -329,19 +331,19 @@ def build_core(
     if not house.is_past and not house.is_for_command:
         core.resume()
     follow_restores(core.restored, house.home)
-    core.keeper = CoveredAssetsKeeper(house.home)
+    core.keeper = CoverageFileUpdater(house.home)
     core.home = house.home.path
     core.set_shares(read_shares(house.home).values())
     core.partner_shares = read_partner_shares(house.home)
     return core
 
 
-def _log_ended(house: HomeContents, error: CertificateEndedError) -> None:
+def _log_ended(house: NodeDirectoryContents, error: CertificateExpiredError) -> None:
     if not house.is_for_command:
         log.error("coalition_out", name=house.file.name, detail=str(error))
 
 
-def _build_callbacks(home: Home) -> CoreCallbacks:
+def _build_callbacks(home: NodeDirectory) -> CoreCallbacks:
     return CoreCallbacks(
         read_audit_mode=SignedAuditMode(home),
         has_left=home.left.exists,
@@ -351,7 +353,7 @@ def _build_callbacks(home: Home) -> CoreCallbacks:
     )
 
 
-def _has_stopped_signing(house: HomeContents, own: OwnLog, key: bytes) -> bool:
+def _has_stopped_signing(house: NodeDirectoryContents, own: NodeLog, key: bytes) -> bool:
     """Return whether the node's key signs nothing more. A new key in the place of such a key counts as a restore."""
     # The command notes it, too. But it may have been interrupted, or have run before a witness answered.
     note_set_back(house.home, house.config, key)
@@ -364,8 +366,8 @@ def _has_stopped_signing(house: HomeContents, own: OwnLog, key: bytes) -> bool:
 
 
 def _begin_log(
-    house: HomeContents,
-    own: OwnLog,
+    house: NodeDirectoryContents,
+    own: NodeLog,
     store: Store,
     certificates: Sequence[SignedRecord],
     now: int,
@@ -392,7 +394,7 @@ def _begin_log(
         # A disk snapshot keeps the identity of the file, and the node may have run on it for a while.
         store.take_for_copy(now)
         lost = max(restored[0], of_node[0].not_before) - MARGIN_S
-        store.save(Loss(house.file.coalition or b"", store.incarnation, lost))
+        store.save(RecordLossRow(house.file.coalition or b"", store.incarnation, lost))
     own.begin(of_node, is_lost=is_lost, restored=restored)
 
 
@@ -420,7 +422,7 @@ def _require_time(now: int, certificate: SignedRecord, epochs: tuple[SignedRecor
     """Check the clock against signed dates: if the clock is wrong, no vote of this node counts."""
     body = decode_body(certificate, NodeCertificate)
     if not body.not_before <= now < body.not_after:
-        kind = CertificateEndedError if now >= body.not_after else ConfigError
+        kind = CertificateExpiredError if now >= body.not_after else ConfigError
         raise kind(
             f"This node's certificate is valid from {date_of(body.not_before)} to {date_of(body.not_after)},"
             f" but the system time is {date_of(now)}. Correct the clock, or renew the certificate with"

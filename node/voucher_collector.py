@@ -15,24 +15,24 @@ from typing import Final, Literal
 import structlog
 import trio
 
-from comity.attestation.state_machines.requester import AskAgain
+from comity.attestation.state_machines.requester import RevoteRequested
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.attestation.state_machines.voucher_lookup import standing_vouchers
-from comity.attestation.state_machines.voucher_planning import Carrier, CrossingCheck, PendingVoucher
-from comity.node.access_checks.authorization import Cleared, NotCleared, clear
+from comity.attestation.state_machines.voucher_planning import CrossingCheck, PendingVoucher, VoucherPlanner
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import own_heads
 from comity.node.core.peer_requests import answer_peer
-from comity.node.core.service import PULL_TIMEOUT_S, Service
+from comity.node.core.service import PULL_TIMEOUT_S, CoalitionService
 from comity.node.core.voucher_state import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
 from comity.node.intents.execution.vouchers import voucher_request
 from comity.node.messages.coded_reasons import cause_form
 from comity.node.store.rows import DAY_S
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.outcome import Cause
-from comity.protocol.decision_inputs.vouchers import ToVouch
+from comity.protocol.decision_inputs.vouchers import VoucherCandidate
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import AskVoucherFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import ProblemFrame, VoucherRequestFrame, decode_answer, encode_frame
 from comity.protocol.limits import ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN
 
 log = structlog.get_logger("comity.node")
@@ -49,24 +49,24 @@ AT_ONCE: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class _CrossedVersion:
+class _CrossCoalitionVersion:
     """An own version, and its crossings from one coalition."""
 
     id: bytes
     at: int
     slot: tuple[str, str, str]
-    crossings: tuple[ToVouch, ...]
+    crossings: tuple[VoucherCandidate, ...]
 
 
 @dataclass
 class _VoucherCollector:
     """Collects vouchers in the coalition `lower`, for the coalition `upper` that recognises it."""
 
-    upper: Service
-    lower: Service
-    _crossed: list[_CrossedVersion] = field(default_factory=list[_CrossedVersion])
-    _crossings: dict[tuple[bytes, str], tuple[ToVouch, ...]] = field(
-        default_factory=dict[tuple[bytes, str], tuple[ToVouch, ...]]
+    upper: CoalitionService
+    lower: CoalitionService
+    _crossed: list[_CrossCoalitionVersion] = field(default_factory=list[_CrossCoalitionVersion])
+    _crossings: dict[tuple[bytes, str], tuple[VoucherCandidate, ...]] = field(
+        default_factory=dict[tuple[bytes, str], tuple[VoucherCandidate, ...]]
     )
     """By intent and asset: the partitions of one step share their crossings."""
     _place: int = 0
@@ -81,8 +81,10 @@ class _VoucherCollector:
     """Seconds until the next try if a voucher could not be collected; otherwise 0."""
 
     @property
-    def _carrier(self) -> Carrier:
-        return Carrier(self.lower.core.holdings, self.upper.core.holdings, self.upper.core.identity.author)
+    def _carrier(self) -> VoucherPlanner:
+        return VoucherPlanner(
+            self.lower.core.holdings, self.upper.core.holdings, self.upper.core.identity.author
+        )
 
     async def go_on(self, *, is_called: bool) -> None:
         """Make the rounds that are due."""
@@ -104,7 +106,7 @@ class _VoucherCollector:
             self._seen, self._due = seen, trio.current_time() + ROUND_EVERY_S
             while await self.upper.call(self._read_crossed):
                 pass
-            crossings: list[ToVouch] = []
+            crossings: list[VoucherCandidate] = []
             for at in range(0, len(self._crossed), AT_ONCE):
                 crossings += await self.upper.call(self._still_wanted, self._crossed[at : at + AT_ONCE])
             await self._round(crossings, self._doubted)
@@ -120,7 +122,7 @@ class _VoucherCollector:
         """Read some more of the own versions that have crossings. Returns whether there were any."""
         core = self.upper.core
         filed = core.store.filed(CARRIED, self._place, AT_ONCE)
-        for version in core.holdings.get_all((entry.id for entry in filed), Actuation):
+        for version in core.holdings.get_all((entry.id for entry in filed), MaterializationRecord):
             body, output = version.body, (version.body.intent, version.body.asset)
             if (
                 output not in self._crossings
@@ -130,11 +132,11 @@ class _VoucherCollector:
                 self._crossings[output] = tuple(crossings_from(core, self.lower.core, intent, groups))
             if crossings := self._crossings.get(output):
                 slot = body.asset, body.partition, version.header.realm
-                self._crossed.append(_CrossedVersion(version.id, version.header.at, slot, crossings))
+                self._crossed.append(_CrossCoalitionVersion(version.id, version.header.at, slot, crossings))
         self._place = filed[-1].place if filed else self._place
         return bool(filed)
 
-    def _still_wanted(self, versions: Sequence[_CrossedVersion]) -> list[ToVouch]:
+    def _still_wanted(self, versions: Sequence[_CrossCoalitionVersion]) -> list[VoucherCandidate]:
         """The crossings of those versions that are the newest of their slot, or younger than `RENEWED_DAYS`."""
         core = self.upper.core
         since = core.clock.now() - RENEWED_DAYS * DAY_S
@@ -143,17 +145,19 @@ class _VoucherCollector:
         )
         return [crossing for version in wanted for crossing in version.crossings]
 
-    def _crossings_under_way(self) -> list[ToVouch]:
+    def _crossings_under_way(self) -> list[VoucherCandidate]:
         """The crossings of the intents that wait, or may still begin."""
         core, now = self.upper.core, self.upper.core.clock.now()
-        crossings: list[ToVouch] = []
+        crossings: list[VoucherCandidate] = []
         for tracked in core.requester.tracked_intents():
             permit, intent = tracked.permit, tracked.intent
             if tracked.standing in UNDECIDED or (permit is not None and now < permit.body.expires):
                 crossings += crossings_from(core, self.lower.core, intent, intent.body.classes)
         return crossings
 
-    async def _round(self, crossed: Sequence[ToVouch], doubted: frozenset[bytes] = frozenset()) -> None:
+    async def _round(
+        self, crossed: Sequence[VoucherCandidate], doubted: frozenset[bytes] = frozenset()
+    ) -> None:
         """Take back the vouchers that no longer hold, and collect those that are due."""
         upper, core = self.upper, self.upper.core
         under_way = await upper.call(self._crossings_under_way)
@@ -193,10 +197,10 @@ class _VoucherCollector:
             core.publish(records)
         return carrier.plan(checks, now)
 
-    async def _not_cleared(self, crossings: Sequence[ToVouch]) -> set[bytes]:
+    async def _not_cleared(self, crossings: Sequence[VoucherCandidate]) -> set[bytes]:
         """The entries of the crossings that this node holds back. Nobody is asked to sign for them in vain."""
 
-        def held_back(some: Sequence[ToVouch]) -> list[bytes]:
+        def held_back(some: Sequence[VoucherCandidate]) -> list[bytes]:
             held = (crossing for crossing in some if self._cleared([crossing]) is None)
             return [crossing.entry(self.upper.core.coalition) for crossing in held]
 
@@ -205,11 +209,11 @@ class _VoucherCollector:
             entries.update(await self.upper.call(held_back, crossings[at : at + AT_ONCE]))
         return entries
 
-    def _cleared(self, crossings: Sequence[ToVouch]) -> Cleared[Literal["voucher"]] | None:
+    def _cleared(self, crossings: Sequence[VoucherCandidate]) -> AccessGrant[Literal["voucher"]] | None:
         """The clearance of some crossings. Without one, the reason is noted."""
         try:
             return clear(voucher_request(self.lower.core, crossings))
-        except NotCleared as refusal:
+        except AccessDeniedError as refusal:
             entries = [crossing.entry(self.upper.core.coalition) for crossing in crossings]
             self._note_why_missing(entries, Cause("voucher_held", parameters={"cause": refusal.code}))
             return None
@@ -219,7 +223,7 @@ class _VoucherCollector:
         lower, own = self.lower, self.lower.core.identity.member
 
         async def ask(member: str) -> None:
-            request: AskVoucherFrame | None = collection.request
+            request: VoucherRequestFrame | None = collection.request
             while request is not None:
                 payload = encode_frame(request)
                 if member == own:
@@ -250,7 +254,7 @@ class _VoucherCollector:
             self._sign(cleared, collection)
         return cleared is not None
 
-    def _sign(self, cleared: Cleared[Literal["voucher"]], collection: PendingVoucher) -> None:
+    def _sign(self, cleared: AccessGrant[Literal["voucher"]], collection: PendingVoucher) -> None:
         self._note_why_missing(collection.request.statement.entries, None)
         self.upper.core.publish(self._carrier.voucher(collection, cleared.request.core.clock.now()))
 
@@ -263,7 +267,7 @@ class _VoucherCollector:
             log.warning("voucher_not_collected", coalition=self.lower.core.name, reason=reason)
 
 
-def _take_answer(collection: PendingVoucher, member: str, answer: object) -> AskVoucherFrame | None:
+def _take_answer(collection: PendingVoucher, member: str, answer: object) -> VoucherRequestFrame | None:
     try:
         frame = decode_answer(answer if isinstance(answer, bytes) else b"")
     except DecodeError:
@@ -271,7 +275,7 @@ def _take_answer(collection: PendingVoucher, member: str, answer: object) -> Ask
     return collection.take(member, frame)
 
 
-async def carry(service: Service) -> None:
+async def carry(service: CoalitionService) -> None:
     """Carry vouchers into the coalition of a service, until cancelled."""
     core, collectors = service.core, dict[CoalitionCore, _VoucherCollector]()
     called, changed, looked_at = service.vouchers_wanted(), None, 0.0
@@ -302,4 +306,4 @@ def _waiting_intents(core: CoalitionCore) -> list[bytes]:
 
 def _ask_first_time(core: CoalitionCore, intent: bytes) -> None:
     if (tracked := core.requester.peek(intent)) is not None and not tracked.asks:
-        core.request(AskAgain(intent))
+        core.request(RevoteRequested(intent))

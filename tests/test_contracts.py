@@ -106,13 +106,13 @@ def test_fields_and_tags_of_serialized_types_match_snapshot():
 
 
 def test_invitation_files_keep_their_names(tmp_path):
-    invitation_messages.Folder(tmp_path).write(invitation_messages.Founders())
+    invitation_messages.InvitationFolder(tmp_path).write(invitation_messages.Founders())
     assert [path.name for path in tmp_path.iterdir()] == ["founders"]
     assert {
         invitation_messages.Invitation: "invitation",
-        invitation_messages.Offer: "offer",
+        invitation_messages.InvitationOffer: "offer",
         invitation_messages.Founders: "founders",
-        invitation_messages.Signed: "signed",
+        invitation_messages.SignedDraftNote: "signed",
     } == invitation_messages._FILE_NAMES
 
 

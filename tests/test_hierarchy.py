@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from benches.hierarchy import LEAF, Hierarchy
 from comity.attestation.authority.authoring import NO_SALT
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.body_decoding import decode_body
 from regions import Border, above, recognition_of
@@ -37,8 +37,8 @@ def test_the_first_leaf_of_the_benchmark_verifies_despite_its_liars_and_lost_mes
 
 def partitions(world, name, asset, count, crossings=()):
     """The versions of one step."""
-    writer, items = world[name], tuple(Item(1, f"p{i:04}") for i in range(count))
-    intent = writer.intent(groups=(ItemClass(f"{name}/{asset}", items, crossings=crossings),))
+    writer, items = world[name], tuple(OutputPartition(1, f"p{i:04}") for i in range(count))
+    intent = writer.intent(groups=(PartitionGroup(f"{name}/{asset}", items, crossings=crossings),))
     first = writer.actuate(permit_of(world, intent), last=items[-1].partition)
     said = {"outcome": "promoted", "realm": "production", "governance": first.header.governance}
     bodies = (replace(decode_body(first), salt=NO_SALT, partition=each.partition) for each in items[1:])

@@ -19,13 +19,13 @@ import typer.main
 
 from comity.attestation.bundles.roots import fingerprint, parse_roots
 from comity.attestation.evaluation.weighting import combine
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.gossip import framing
 from comity.node.cli.app import app
 from comity.protocol import limits
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.exchange.frames import FeedFrame, encode_frame
-from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
+from comity.protocol.exchange.notices import GossipNotice, PartitionHead, decode_notice, encode_notice
 from comity.protocol.serialization.kinds import KINDS
 from stories import Pooled
 from world import INSTITUTE, NORTH
@@ -477,8 +477,8 @@ def test_example_frames_are_what_is_sent() -> None:
 def test_example_notice_is_what_is_gossiped() -> None:
     page = (SPEC / "peer.md").read_text(encoding="utf-8").partition("A notice with")[2].partition("\n## ")[0]
     written = bytes.fromhex("".join(re.findall(r"^ {4}([0-9a-f ]+)$", page, re.MULTILINE)))
-    head = SlotHead("clinic-north.example/released", 3, b"\x22" * 32)
-    notice = Notice(bytes(32), (b"\x11" * 32,), (head,))
+    head = PartitionHead("clinic-north.example/released", 3, b"\x22" * 32)
+    notice = GossipNotice(bytes(32), (b"\x11" * 32,), (head,))
     assert encode_notice(notice) == written
     assert decode_notice(written) == notice
 
@@ -525,7 +525,7 @@ def test_example_decision_and_bundle_are_those_of_the_story() -> None:
     assert {int(text) for text in re.findall(r"expires: ([0-9]+)", page)} == {permit.expires}
 
 
-def _intent(held: Holdings, permit: Permit) -> Intent:
+def _intent(held: RecordSet, permit: Permit) -> Intent:
     record = held.get(permit.intent)
     assert record is not None
     assert isinstance(record.body, Intent)

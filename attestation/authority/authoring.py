@@ -18,7 +18,7 @@ from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import SALT_BYTES
 from comity.protocol.serialization.body_decoding import B
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.kinds import KIND_OF, KINDS
@@ -29,7 +29,7 @@ NO_SALT = bytes(SALT_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
-class Author:
+class SigningIdentity:
     """An organization and one of its keys, with what is needed to write in their name.
 
     Attributes:
@@ -47,7 +47,7 @@ class Author:
     def write(
         self,
         kind: str,
-        body: Form,
+        body: CanonicalStruct,
         at: int,
         *,
         subject: tuple[bytes, ...] = (),
@@ -67,7 +67,9 @@ class Author:
         salt = hmac.digest(self.salt_key, encode(header) + encode(body), "sha256")
         return self._sign(header, encode(replace(body, salt=salt)))
 
-    def write_exact(self, kind: str, body: Form, at: int, *, name: str = "", number: int = 0) -> SignedRecord:
+    def write_exact(
+        self, kind: str, body: CanonicalStruct, at: int, *, name: str = "", number: int = 0
+    ) -> SignedRecord:
         """Sign a record whose body already has its salt, because an epoch names the digest of the body."""
         header = self._header(kind, at, PRODUCTION, name, number)
         return self._sign(header, encode(body))

@@ -24,11 +24,11 @@ from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.serialization.identifiers import pattern_matches, pattern_within
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
 
-ReliedRecords: TypeAlias = Mapping[bytes, AnyRecord]
+DependencyRecords: TypeAlias = Mapping[bytes, AnyRecord]
 
 
 @dataclass(frozen=True, slots=True)
-class Chain:
+class CredentialChain:
     """A sound chain, from the subject's own credential up to the root."""
 
     links: tuple[VerifiedRecord[Credential], ...]
@@ -59,7 +59,7 @@ class Chain:
     def ids(self) -> frozenset[bytes]:
         return frozenset(link.id for link in self.links)
 
-    def overlaps(self, other: Chain) -> bool:
+    def overlaps(self, other: CredentialChain) -> bool:
         return bool(self.subjects & other.subjects or self.keys & other.keys)
 
 
@@ -75,8 +75,8 @@ def links_from(
 
 
 def read_chain(
-    start: bytes, relied: ReliedRecords, epoch: EpochState, taxonomy: Taxonomy, t: int
-) -> Chain | Finding:
+    start: bytes, relied: DependencyRecords, epoch: EpochState, taxonomy: Taxonomy, t: int
+) -> CredentialChain | Finding:
     """Follow a chain through the records that an ask names.
 
     Returns the chain, or the reason why there is none. A missing credential defers, and the finding names it. A wrong
@@ -103,7 +103,7 @@ def read_chain(
             return problem
         links.append(link)
         wanted = link.authority
-    return _root_problem(links[-1], epoch, taxonomy) or Chain(tuple(links))
+    return _root_problem(links[-1], epoch, taxonomy) or CredentialChain(tuple(links))
 
 
 def _time_problem(link: VerifiedRecord[Credential], t: int) -> Finding | None:
@@ -158,7 +158,9 @@ def _root_problem(root: VerifiedRecord[Credential], epoch: EpochState, taxonomy:
     return None
 
 
-def bound_problem(chain: Chain, action: str, asset: str, realm: str, purpose: str) -> Finding | None:
+def bound_problem(
+    chain: CredentialChain, action: str, asset: str, realm: str, purpose: str
+) -> Finding | None:
     """A finding that names the bound of a chain that an action would exceed, or None.
 
     No link grants more than the link above it, so only the subject's own credential is checked.
@@ -176,7 +178,7 @@ def bound_problem(chain: Chain, action: str, asset: str, realm: str, purpose: st
 
 
 def ticket_for(
-    intent: VerifiedRecord[Intent], chain: Chain, relied: ReliedRecords, t: int
+    intent: VerifiedRecord[Intent], chain: CredentialChain, relied: DependencyRecords, t: int
 ) -> VerifiedRecord[LaunchTicket] | Finding | None:
     """The launch ticket that covers an intent. None if the node's own key holds the credential.
 
@@ -204,7 +206,7 @@ def ticket_for(
 
 
 def _ticket_problem(
-    ticket: VerifiedRecord[LaunchTicket], intent: VerifiedRecord[Intent], chain: Chain, t: int
+    ticket: VerifiedRecord[LaunchTicket], intent: VerifiedRecord[Intent], chain: CredentialChain, t: int
 ) -> Finding | None:
     body, asked = ticket.body, intent.body
     subject = chain.subject

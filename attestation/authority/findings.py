@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from comity.protocol.bodies.execution import Actuation
-from comity.protocol.bodies.outcome import Cause, Extent, Mode, Need, Outcome, Parameter, normal, union
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.bodies.outcome import Cause, Extent, Need, Outcome, OutcomeKind, Parameter, normal, union
 from comity.protocol.serialization.verified import AnyRecord
 
 
@@ -17,7 +17,7 @@ from comity.protocol.serialization.verified import AnyRecord
 class Finding:
     """One reason why an outcome is less than *execute*."""
 
-    mode: Mode
+    mode: OutcomeKind
     cause: Cause
     needs: tuple[Need, ...] = ()
 
@@ -29,22 +29,22 @@ def short(record_id: bytes) -> str:
 
 def version_named(version: AnyRecord | None) -> dict[str, Parameter]:
     """The parameters that name a version of an asset. Empty if the record is missing or is not an actuation."""
-    if version is None or not isinstance(version.body, Actuation):
+    if version is None or not isinstance(version.body, MaterializationRecord):
         return {}
     named: dict[str, Parameter] = {"asset": version.body.asset, "generation": version.body.generation}
     return named | ({"partition": version.body.partition} if version.body.partition else {})
 
 
 def refuse(code: str, **parameters: Parameter) -> Finding:
-    return Finding(Mode.REFUSE, Cause(code=code, parameters=parameters))
+    return Finding(OutcomeKind.REFUSE, Cause(code=code, parameters=parameters))
 
 
 def defer(code: str, *needs: Need, **parameters: Parameter) -> Finding:
-    return Finding(Mode.DEFER, Cause(code=code, parameters=parameters), needs)
+    return Finding(OutcomeKind.DEFER, Cause(code=code, parameters=parameters), needs)
 
 
 @dataclass(slots=True)
-class Findings:
+class FindingCollector:
     """Collects the findings of one class of items."""
 
     collected: list[Finding] = field(default_factory=list[Finding])
@@ -57,7 +57,7 @@ class Findings:
 
     def outcome(self, full: Extent) -> Outcome:
         """The meet of all findings with *execute*."""
-        mode = min((f.mode for f in self.collected), key=lambda m: m.rank, default=Mode.EXECUTE)
+        mode = min((f.mode for f in self.collected), key=lambda m: m.rank, default=OutcomeKind.EXECUTE)
         needs = union(*(finding.needs for finding in self.collected))
         causes = union(tuple(finding.cause for finding in self.collected))
         return normal(Outcome(mode=mode, extent=full, needs=needs, causes=causes), full)

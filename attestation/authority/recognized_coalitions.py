@@ -16,7 +16,13 @@ from comity.attestation.authority.epochs import EpochState, verify_genesis, veri
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.decision_inputs.vouchers import VOUCHED, RecognisedEpoch, Voucher, VoucherStatement, Word
+from comity.protocol.decision_inputs.vouchers import (
+    VOUCHED,
+    RecognizedEpoch,
+    Voucher,
+    VoucherSignature,
+    VoucherStatement,
+)
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import VOUCHER_S
 from comity.protocol.serialization.envelope import decode_record
@@ -25,32 +31,32 @@ from comity.protocol.serialization.verified import AnyRecord, is_a, only
 KEPT_MAX: Final = 512
 """Results of each kind that are cached: the vouchers that two asks can name."""
 
-_Links: TypeAlias = tuple[RecognisedEpoch, ...]
+_EpochLinks: TypeAlias = tuple[RecognizedEpoch, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Quorum:
+class VoucherQuorum:
     """The members that have signed a voucher, and the chain of their coalition up to the epoch of its statement."""
 
     chain: tuple[EpochState, ...]
     signers: tuple[str, ...]
 
 
-def quorum_behind(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> Quorum | None:
+def quorum_behind(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> VoucherQuorum | None:
     """The quorum of a voucher; None if an epoch or a word does not verify, or the words are too few."""
     links = _epochs_of_voucher(voucher, find)
     return _quorum(voucher, links) if len(links) == len(voucher.epochs) else None
 
 
 def is_replaced_by(
-    voucher: Voucher, later: RecognisedEpoch, find: Callable[[bytes], AnyRecord | None], t: int | None
+    voucher: Voucher, later: RecognizedEpoch, find: Callable[[bytes], AnyRecord | None], t: int | None
 ) -> bool:
     """Whether an epoch follows that of a voucher, and has begun at t."""
     started = _successor_start_time(_epochs_of_voucher(voucher, find), later)
     return started is not None and (t is None or started <= t)
 
 
-def signer_of(word: Word, statement: VoucherStatement, epoch: EpochState) -> AnyRecord | None:
+def signer_of(word: VoucherSignature, statement: VoucherStatement, epoch: EpochState) -> AnyRecord | None:
     """The observation in a word, if a node of a member of the epoch has signed the statement with it."""
     directory = KeyDirectory()
     directory.admit_members(epoch.body.members)
@@ -73,23 +79,23 @@ def signer_of(word: Word, statement: VoucherStatement, epoch: EpochState) -> Any
     return observed if is_sound else None
 
 
-def _epochs_of_voucher(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> _Links:
-    return tuple(record.body for record in only(RecognisedEpoch, map(find, voucher.epochs)))
+def _epochs_of_voucher(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> _EpochLinks:
+    return tuple(record.body for record in only(RecognizedEpoch, map(find, voucher.epochs)))
 
 
 @lru_cache(maxsize=KEPT_MAX)
-def _quorum(voucher: Voucher, links: _Links) -> Quorum | None:
+def _quorum(voucher: Voucher, links: _EpochLinks) -> VoucherQuorum | None:
     chain, statement = _chain(links), voucher.statement
     if not chain or (chain[-1].coalition, chain[-1].id) != (statement.coalition, statement.epoch):
         return None
     signed = only(Observation, (signer_of(word, statement, chain[-1]) for word in voucher.words))
     members, keys = {record.member for record in signed}, {record.header.key for record in signed}
     is_enough = len(members) == len(keys) == len(voucher.words) >= chain[-1].quorum
-    return Quorum(chain, tuple(sorted(members))) if is_enough else None
+    return VoucherQuorum(chain, tuple(sorted(members))) if is_enough else None
 
 
 @lru_cache(maxsize=KEPT_MAX)
-def _chain(links: _Links) -> tuple[EpochState, ...]:
+def _chain(links: _EpochLinks) -> tuple[EpochState, ...]:
     """The epochs from a genesis on; empty if one of them does not verify."""
     states: list[EpochState] = []
     for link in links:
@@ -100,13 +106,13 @@ def _chain(links: _Links) -> tuple[EpochState, ...]:
 
 
 @lru_cache(maxsize=KEPT_MAX)
-def _successor_start_time(links: _Links, later: RecognisedEpoch) -> int | None:
+def _successor_start_time(links: _EpochLinks, later: RecognizedEpoch) -> int | None:
     chain = _chain(links)
     state = _verified_next_epoch(chain[-1], later) if chain else None
     return state.body.started if state is not None else None
 
 
-def _verified_next_epoch(before: EpochState | None, link: RecognisedEpoch) -> EpochState | None:
+def _verified_next_epoch(before: EpochState | None, link: RecognizedEpoch) -> EpochState | None:
     try:
         record = decode_record(link.epoch)
         if before is None:

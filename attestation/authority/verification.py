@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.attestation.authority.signing import holder_key_problem, key_id, verify_signature
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.contradictions import RULES, contradict, records_in_proof
 from comity.protocol.bodies.governance import (
     OWNER_POLICY_NAME,
@@ -29,7 +29,7 @@ from comity.protocol.bodies.governance import (
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.body_decoding import decode_body
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import (
     PAYLOAD_TYPE,
     Header,
@@ -161,7 +161,7 @@ def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bo
     body = decode_body(record)
     if not verified_before:
         _require_valid_name_and_key(record, body)
-        if isinstance(body, Misbehaviour):
+        if isinstance(body, MisbehaviorProof):
             _require_proof(record, body, directory)
     return VerifiedRecord(
         record=record,
@@ -228,7 +228,7 @@ def _require_signature(record: SignedRecord, signature: Signature, key: PublicKe
         )
 
 
-def _require_valid_name_and_key(record: SignedRecord, body: Form) -> None:
+def _require_valid_name_and_key(record: SignedRecord, body: CanonicalStruct) -> None:
     """Reject a misnamed owner policy, and a certificate or credential for another member or an inadmissible key."""
     if isinstance(body, OwnerPolicy) and record.header.name != OWNER_POLICY_NAME:
         detail = f"an owner policy must be named {OWNER_POLICY_NAME}, got {record.header.name!r}"
@@ -250,7 +250,7 @@ def _require_valid_name_and_key(record: SignedRecord, body: Form) -> None:
         raise VerificationError("key_inadmissible", problem, record.id)
 
 
-def _require_proof(record: SignedRecord, proof: Misbehaviour, directory: KeyDirectory) -> None:
+def _require_proof(record: SignedRecord, proof: MisbehaviorProof, directory: KeyDirectory) -> None:
     """Raise `proof_wrong` unless the two records in a proof of misbehaviour verify and contradict each other.
 
     Both must be of the proof's coalition and of the kind that its rule is about, and must be its only subjects.
@@ -296,7 +296,7 @@ def _authorities_in_proof(record: SignedRecord) -> tuple[bytes, ...]:
     if record.header.kind != "misbehaviour":
         return ()
     try:
-        pair = records_in_proof(decode_body(record, Misbehaviour))
+        pair = records_in_proof(decode_body(record, MisbehaviorProof))
     except DecodeError:
         return ()
     return tuple(exhibit.header.authority for exhibit in pair if exhibit.header.authority is not None)

@@ -19,7 +19,7 @@ PARKED_BYTES_MAX: Final = 4 * 1_048_576
 SOURCES_MAX: Final = 256
 """Sources with records that wait: more than there are members with a node each."""
 
-_Copy: TypeAlias = tuple[bytes, tuple[Signature, ...], bool]
+_CopyKey: TypeAlias = tuple[bytes, tuple[Signature, ...], bool]
 """Id, signatures, and whether the body is absent. Copies with one id can differ in the other two, and a bad copy must
 not replace a good one."""
 
@@ -28,7 +28,7 @@ class WaitingRecords:
     """The records that wait, by source and by the authority that they wait for."""
 
     def __init__(self) -> None:
-        self._sources: OrderedDict[str, OrderedDict[_Copy, tuple[SignedRecord, bytes]]] = OrderedDict()
+        self._sources: OrderedDict[str, OrderedDict[_CopyKey, tuple[SignedRecord, bytes]]] = OrderedDict()
         self._bytes: dict[str, int] = {}
 
     def park(self, record: SignedRecord, source: str, wanted: bytes) -> None:

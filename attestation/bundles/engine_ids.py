@@ -14,7 +14,7 @@ from importlib import resources
 from typing import Final
 
 from comity.attestation.bundles.offline import case_of, read_unpinned
-from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.decision_inputs.editions import Edition
@@ -65,7 +65,7 @@ def results_digest(data: bytes, edition: Edition = NEWEST) -> bytes:
     results: list[bytes] = []
     for vote in only(Vote, map(held.get, sorted(held))):
         judgement = judge(case_of(vote, held, governances[vote.body.epoch]))
-        if isinstance(judgement, Fault):
+        if isinstance(judgement, EvaluationFault):
             raise LocalProtocolError(
                 f"cannot evaluate the conformance vector {vote.id.hex()[:16]}: {judgement.code}"
             )
@@ -73,7 +73,7 @@ def results_digest(data: bytes, edition: Edition = NEWEST) -> bytes:
     return sha256(b"".join(results))
 
 
-class _Engines(Mapping[bytes, Edition]):
+class _LazyEngineMap(Mapping[bytes, Edition]):
     """The engines by id. An id is computed when it is first needed: each takes a third of a second."""
 
     def __getitem__(self, engine: bytes) -> Edition:
@@ -89,5 +89,5 @@ class _Engines(Mapping[bytes, Edition]):
         return len(Edition)
 
 
-ENGINES: Final[Mapping[bytes, Edition]] = _Engines()
+ENGINES: Final[Mapping[bytes, Edition]] = _LazyEngineMap()
 """The engines that this release can judge by, by their ids."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 
 from comity.attestation.authority.epochs import commits_of
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.decision_inputs.record_dependencies import with_dependencies
 from comity.protocol.errors import VerificationError
@@ -18,7 +18,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord
 
 
-def export_bundle(targets: Iterable[bytes], holdings: Holdings) -> Bundle:
+def export_bundle(targets: Iterable[bytes], holdings: RecordSet) -> Bundle:
     """A complete bundle of the targets.
 
     Raises:
@@ -35,7 +35,7 @@ def export_bundle(targets: Iterable[bytes], holdings: Holdings) -> Bundle:
     )
 
 
-def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, AnyRecord]:
+def records_behind(targets: Iterable[bytes], holdings: RecordSet) -> dict[bytes, AnyRecord]:
     """The targets, all that they depend on, and the taxonomies and policies under which their votes were cast.
 
     Raises:
@@ -67,7 +67,7 @@ def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, 
     return records | governing_records
 
 
-def _epoch_commits(holdings: Holdings) -> Iterator[SignedRecord]:
+def _epoch_commits(holdings: RecordSet) -> Iterator[SignedRecord]:
     """The commits that chose the epochs.
 
     They are selected from all held commits, in the way that a verifier selects from the commits of the bundle. So both

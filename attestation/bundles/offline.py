@@ -23,20 +23,34 @@ from comity.attestation.authority.findings import Finding
 from comity.attestation.bundles.exporting import records_behind
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.evaluation.claims import read_version
-from comity.attestation.evaluation.evaluation_context import Case, Fault, Governance, Judgement
+from comity.attestation.evaluation.evaluation_context import (
+    Evaluation,
+    EvaluationContext,
+    EvaluationFault,
+    Governance,
+)
 from comity.attestation.evaluation.evaluator import code_counted, judge
-from comity.attestation.evaluation.lineage import Certificates, actuation_problem
+from comity.attestation.evaluation.lineage import PermitCheckCache, actuation_problem
 from comity.attestation.evaluation.recognition import VouchedOrigins, vouchings
 from comity.attestation.evaluation.reporting_rights import links_above
-from comity.attestation.evaluation.reviews import CountedStatements
+from comity.attestation.evaluation.reviews import ValidCodeStatements
 from comity.attestation.evaluation.tally import is_superseded, refusal_problem
 from comity.attestation.logs.witness import with_two_histories
 from comity.attestation.state_machines.evaluation_context import authority_ids
-from comity.attestation.state_machines.record_set import Holdings, require_rules
+from comity.attestation.state_machines.record_set import RecordSet, require_rules
 from comity.attestation.state_machines.voter import vote_body
-from comity.protocol.bodies.accountability import Misbehaviour
-from comity.protocol.bodies.contradictions import Slot, accused_by, slot_of
-from comity.protocol.bodies.execution import Actuation, Ask, Intent, ItemClass, Permit, Refusal, Start, Vote
+from comity.protocol.bodies.accountability import MisbehaviorProof
+from comity.protocol.bodies.contradictions import VersionSlot, accused_by, slot_of
+from comity.protocol.bodies.execution import (
+    Intent,
+    MaterializationRecord,
+    PartitionGroup,
+    Permit,
+    Refusal,
+    Start,
+    Vote,
+    VoteRequest,
+)
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.record_dependencies import relied_on
@@ -53,12 +67,12 @@ OnProgress: TypeAlias = Callable[[str, int, int], object]
 
 _Records: TypeAlias = dict[bytes, AnyRecord]
 _Epochs: TypeAlias = dict[bytes, EpochState]
-_JudgedCases: TypeAlias = dict[tuple[object, ...], tuple[Case, Judgement, Vote]]
+_EvaluationCache: TypeAlias = dict[tuple[object, ...], tuple[EvaluationContext, Evaluation, Vote]]
 """The cases that were judged already. Several members vote on the same case, which is judged only once."""
 
 
 @dataclass(frozen=True, slots=True)
-class MembersChanged:
+class MembershipChange:
     """The difference between the members of an epoch and those of the epoch before it.
 
     Attributes:
@@ -74,7 +88,7 @@ class MembersChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class BundleReport:
     """The result of the verification of a bundle.
 
     Attributes:
@@ -98,7 +112,7 @@ class Report:
     targets: tuple[dict[str, str], ...] = ()
     cosigned: bool = False
     notes: tuple[str, ...] = ()
-    members_changed: tuple[MembersChanged, ...] = ()
+    members_changed: tuple[MembershipChange, ...] = ()
     crossed_into: tuple[str, ...] = ()
     vouched: tuple[VouchedOrigins, ...] = ()
 
@@ -108,7 +122,7 @@ def verify_bundle(
     roots: Roots,
     engines: Mapping[bytes, Edition],
     progress: OnProgress = lambda _stage, _done, _total: None,
-) -> Report:
+) -> BundleReport:
     """Verify a bundle under trusted roots. It must hold exactly the records that its targets depend on.
 
     Args:
@@ -128,16 +142,16 @@ def verify_bundle(
     _require_rules(records, epochs)
     # The targets, and the votes, permits, starts and inputs behind them. Another record's flaw may explain a refusal.
     must_be_valid = _ids_to_check(bundle.targets, records)
-    certificates = Certificates(records)
+    certificates = PermitCheckCache(records)
     for done, record_id in enumerate(sorted(must_be_valid)):
         progress("checking rules", done, len(must_be_valid))
         _check_record(records[record_id], records, epochs, certificates)
     _check_slots(records, must_be_valid)
     rejudged, why_not_rejudged = _rejudge(records, must_be_valid, holdings, epochs, engines, progress)
     code = {} if why_not_rejudged else _code_behind(bundle.targets, records, holdings, epochs)
-    versions = only(Actuation, map(records.get, sorted(must_be_valid)))
+    versions = only(MaterializationRecord, map(records.get, sorted(must_be_valid)))
     vouched = [] if why_not_rejudged else _vouchings_of(versions, records, holdings)
-    return Report(
+    return BundleReport(
         level="signed" if why_not_rejudged else "re-judged",
         coalition=bundle.coalition,
         epoch_number=max(state.number for state in epochs.values()),
@@ -156,12 +170,12 @@ def verify_bundle(
 
 
 def _code_behind(
-    targets: Iterable[bytes], records: _Records, holdings: Holdings, epochs: _Epochs
+    targets: Iterable[bytes], records: _Records, holdings: RecordSet, epochs: _Epochs
 ) -> dict[bytes, dict[str, str]]:
     """For each target that is a version with a code digest: that digest, and the authors and reviewers who counted."""
     descriptions: dict[bytes, dict[str, str]] = {}
-    by_permit: dict[bytes, list[CountedStatements]] = {}
-    for version in only(Actuation, map(records.get, targets)):
+    by_permit: dict[bytes, list[ValidCodeStatements]] = {}
+    for version in only(MaterializationRecord, map(records.get, targets)):
         body, permit = version.body, records[version.body.permit].as_a(Permit)
         for index, group in enumerate(records[body.intent].as_a(Intent).body.classes):
             if not group.source:
@@ -185,7 +199,7 @@ def _code_behind(
     return descriptions
 
 
-def counted_by(cases: Iterable[Case]) -> list[CountedStatements]:
+def counted_by(cases: Iterable[EvaluationContext]) -> list[ValidCodeStatements]:
     """For each class: the statements about its code that count in every one of these cases.
 
     The cases of one ask can differ, because a voter may know that a statement was withdrawn.
@@ -195,14 +209,16 @@ def counted_by(cases: Iterable[Case]) -> list[CountedStatements]:
     return [reduce(_counted_in_both, by_case) for by_case in by_class]
 
 
-def _counted_in_both(first: CountedStatements, second: CountedStatements) -> CountedStatements:
+def _counted_in_both(first: ValidCodeStatements, second: ValidCodeStatements) -> ValidCodeStatements:
     authorships = tuple(authorship for authorship in first.authorships if authorship in second.authorships)
     reviews = tuple(review for review in first.reviews if review in second.reviews)
-    return CountedStatements(first.writer, authorships, reviews)
+    return ValidCodeStatements(first.writer, authorships, reviews)
 
 
 def _vouchings_of(
-    versions: Iterable[VerifiedRecord[Actuation]], records: Mapping[bytes, AnyRecord], holdings: Holdings
+    versions: Iterable[VerifiedRecord[MaterializationRecord]],
+    records: Mapping[bytes, AnyRecord],
+    holdings: RecordSet,
 ) -> list[tuple[bytes, VouchedOrigins]]:
     """The vouchers under which data crossed into these versions, each with the id of the version's intent."""
     vouched: list[tuple[bytes, VouchedOrigins]] = []
@@ -211,7 +227,7 @@ def _vouchings_of(
     def governance_at(epoch: bytes) -> Governance | None:
         return holdings.governance_at(holdings.epochs[epoch], (b"", Edition.FOURTH))
 
-    crossing_classes: dict[tuple[bytes, str], dict[int, ItemClass]] = {}
+    crossing_classes: dict[tuple[bytes, str], dict[int, PartitionGroup]] = {}
     for version in versions:
         permitted = read_version(version.body, records.get)
         if permitted is not None and permitted.group.crossings:
@@ -234,7 +250,7 @@ def _vouchings_of(
 
 
 def _crossed_into(
-    versions: Iterable[VerifiedRecord[Actuation]],
+    versions: Iterable[VerifiedRecord[MaterializationRecord]],
     records: Mapping[bytes, AnyRecord],
     vouched: Iterable[tuple[bytes, VouchedOrigins]],
 ) -> set[str]:
@@ -254,7 +270,7 @@ def _crossed_into(
     return assets
 
 
-def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[MembersChanged]:
+def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[MembershipChange]:
     chained = sorted(epochs, key=lambda state: state.number)[pinned:]
     for before, after in pairwise(chained):
         old, new = before.members, after.members
@@ -263,7 +279,7 @@ def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[Memb
         stayed = sorted(old.keys() & new.keys())
         rekeyed = tuple(member for member in stayed if set(old[member].keys) != set(new[member].keys))
         if joined or left or rekeyed:
-            yield MembersChanged(after.number, after.body.started, joined, left, rekeyed)
+            yield MembershipChange(after.number, after.body.started, joined, left, rekeyed)
 
 
 def _late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterator[str]:
@@ -311,9 +327,9 @@ def _epoch_chain(bundle: Bundle) -> tuple[EpochState, ...]:
     return chain(bundle.epochs, (record for record in bundle.records if record.header.kind == "commit"))
 
 
-def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
+def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
     """Verify all records under the epochs' keys. Raise if one is rejected, or lacks the record that names its key."""
-    holdings = Holdings({b"": max(Edition)}, examines=False)
+    holdings = RecordSet({b"": max(Edition)}, examines=False)
     for state in epochs:
         holdings.adopt(state.verified.record, commits=state.commits)
     # Records that vouch for keys come first, so that no record has to wait for its authority.
@@ -336,7 +352,7 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
     return holdings
 
 
-def _closure(bundle: Bundle, holdings: Holdings, epochs: _Epochs) -> _Records:
+def _closure(bundle: Bundle, holdings: RecordSet, epochs: _Epochs) -> _Records:
     """The records that the targets depend on. The bundle must hold exactly these."""
     records = records_behind(bundle.targets, holdings)
     commit_ids = {commit.id for state in epochs.values() for commit in state.commits}
@@ -395,7 +411,7 @@ def _rests_on(record: AnyRecord, records: _Records) -> tuple[bytes, ...]:
             return body.votes
         case Start():
             return (body.permit,)
-        case Actuation():
+        case MaterializationRecord():
             return (body.permit, body.start, *body.inputs)
         case _:
             return ()
@@ -404,7 +420,7 @@ def _rests_on(record: AnyRecord, records: _Records) -> tuple[bytes, ...]:
 def _inputs_of(permit: Permit, records: _Records) -> tuple[bytes, ...]:
     """The inputs of the classes that a permit claims, if its ask relied on them."""
     intent, ask = records[permit.intent].body, records[permit.ask].body
-    if not isinstance(intent, Intent) or not isinstance(ask, Ask):
+    if not isinstance(intent, Intent) or not isinstance(ask, VoteRequest):
         return ()
     classes = [intent.classes[claim.index] for claim in permit.claims if claim.index < len(intent.classes)]
     input_ids = {input_id for group in classes for input_id in group.all_inputs()}
@@ -417,7 +433,9 @@ def _raise_problem(problem: Finding | None, record: AnyRecord) -> None:
         raise VerificationError(problem.cause.code, parameters or record.header.kind, record.id)
 
 
-def _check_record(record: AnyRecord, records: _Records, epochs: _Epochs, certificates: Certificates) -> None:
+def _check_record(
+    record: AnyRecord, records: _Records, epochs: _Epochs, certificates: PermitCheckCache
+) -> None:
     """Raise a `VerificationError` unless the records behind a record justify it. Kinds not named here always pass.
 
     A permit or refusal needs a quorum's supporting votes on the requester's ask. A start needs its member's unexpired
@@ -429,7 +447,7 @@ def _check_record(record: AnyRecord, records: _Records, epochs: _Epochs, certifi
             epoch = epochs.get(body.epoch)
             intent = records[body.intent]
             ask = records[body.ask]
-            if epoch is None or not is_a(intent, Intent) or not is_a(ask, Ask):
+            if epoch is None or not is_a(intent, Intent) or not is_a(ask, VoteRequest):
                 raise VerificationError(
                     "permit_wrong",
                     "the decision does not refer to a valid intent, vote request, and epoch",
@@ -457,21 +475,24 @@ def _check_record(record: AnyRecord, records: _Records, epochs: _Epochs, certifi
                 raise VerificationError(
                     "permit_expired", "the step started after its permit expired", record.id
                 )
-        case Actuation():
-            _check_actuation(record.as_a(Actuation), records, epochs, certificates)
+        case MaterializationRecord():
+            _check_actuation(record.as_a(MaterializationRecord), records, epochs, certificates)
         case _:
             pass
 
 
 def _check_actuation(
-    record: VerifiedRecord[Actuation], records: _Records, epochs: _Epochs, certificates: Certificates
+    record: VerifiedRecord[MaterializationRecord],
+    records: _Records,
+    epochs: _Epochs,
+    certificates: PermitCheckCache,
 ) -> None:
     body = record.body
     permit, intent = records[body.permit], records[body.intent]
     _raise_problem(actuation_problem(record, permit, intent, records, epochs, certificates.problem), record)
     for input_id in body.inputs:
         version = records[input_id]
-        if not isinstance(version.body, Actuation) or version.header.outcome != "promoted":
+        if not isinstance(version.body, MaterializationRecord) or version.header.outcome != "promoted":
             raise VerificationError(
                 "input_not_promoted",
                 "an input is not a committed version, so it cannot be part of this version's lineage",
@@ -481,7 +502,7 @@ def _check_actuation(
 
 def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
     """Require that no slot has two promoted actuations. Two would contradict each other, and neither is lineage."""
-    slots: dict[Slot, bytes] = {}
+    slots: dict[VersionSlot, bytes] = {}
     for record_id in sorted(must_be_valid):
         slot = slot_of(records[record_id])
         if slot is not None and slots.setdefault(slot, record_id) != record_id:
@@ -496,7 +517,7 @@ def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
 def _rejudge(
     records: _Records,
     must_be_valid: frozenset[bytes],
-    holdings: Holdings,
+    holdings: RecordSet,
     epochs: _Epochs,
     engines: Mapping[bytes, Edition],
     progress: OnProgress,
@@ -506,7 +527,7 @@ def _rejudge(
     The first vote by an unknown engine ends the check without an error. Returns the number judged, and why it stopped.
     """
     compiled: dict[tuple[bytes, bytes], Governance] = {}
-    judged: _JudgedCases = {}
+    judged: _EvaluationCache = {}
     votes = only(Vote, map(records.get, sorted(must_be_valid)))
     for count, vote in enumerate(votes):
         progress("re-evaluating votes", count, len(votes))
@@ -525,14 +546,16 @@ def _rejudge(
     return len(votes), ""
 
 
-def case_of(vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], governance: Governance) -> Case:
+def case_of(
+    vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], governance: Governance
+) -> EvaluationContext:
     """The case that a vote was cast on, from the records of a bundle."""
-    ask, intent = records[vote.body.ask].as_a(Ask), records[vote.body.intent].as_a(Intent)
+    ask, intent = records[vote.body.ask].as_a(VoteRequest), records[vote.body.intent].as_a(Intent)
     relied, _ = relied_on(ask.body, intent, records.get)
     relied.pop(vote.body.intent, None)
     authorities = authority_ids(intent, ask, relied, records.get)
     adverse = tuple(records[record_id] for record_id in vote.body.adverse)
-    return Case(
+    return EvaluationContext(
         governance=governance,
         intent=intent,
         ask=ask,
@@ -561,11 +584,13 @@ def read_unpinned(data: bytes, edition: Edition = Edition.FOURTH) -> tuple[_Reco
 
 
 def _rejudge_vote(
-    vote: VerifiedRecord[Vote], records: _Records, governance: Governance, judged: _JudgedCases
+    vote: VerifiedRecord[Vote], records: _Records, governance: Governance, judged: _EvaluationCache
 ) -> None:
     """Judge the case of a vote again, and raise a `VerificationError` unless the vote states that judgement."""
     body = vote.body
-    if not isinstance(records[body.intent].body, Intent) or not isinstance(records[body.ask].body, Ask):
+    if not isinstance(records[body.intent].body, Intent) or not isinstance(
+        records[body.ask].body, VoteRequest
+    ):
         raise VerificationError(
             "vote_wrong", "the vote does not refer to a valid intent and vote request", vote.id
         )
@@ -573,7 +598,7 @@ def _rejudge_vote(
     if key not in judged:
         case = case_of(vote, records, governance)
         judgement = judge(case)
-        if isinstance(judgement, Fault):
+        if isinstance(judgement, EvaluationFault):
             raise VerificationError("judgement_fault", judgement.code, vote.id)
         judged[key] = (case, judgement, vote_body(case, judgement))
     case, judgement, expected = judged[key]
@@ -589,7 +614,9 @@ def _rejudge_vote(
         )
 
 
-def differences(case: Case, judgement: Judgement, vote: VerifiedRecord[Vote]) -> tuple[str, ...]:
+def differences(
+    case: EvaluationContext, judgement: Evaluation, vote: VerifiedRecord[Vote]
+) -> tuple[str, ...]:
     """The fields in which a signed vote differs from a judgement of its case, to the byte."""
     body = vote_body(case, judgement)
     return tuple(
@@ -602,18 +629,18 @@ def differences(case: Case, judgement: Judgement, vote: VerifiedRecord[Vote]) ->
 def _describe(record: AnyRecord, records: _Records, epochs: _Epochs) -> dict[str, str]:
     body = record.body
     described = {"id": record.id.hex(), "kind": record.header.kind, "member": record.member}
-    if isinstance(body, Actuation):
+    if isinstance(body, MaterializationRecord):
         described |= {"asset": body.asset, "partition": body.partition}
     if record.header.governance is not None:
         described["tier"] = str(record.header.governance.tier)
-    if isinstance(body, Misbehaviour):
+    if isinstance(body, MisbehaviorProof):
         certificates = [certificate.body for certificate in only(NodeCertificate, records.values())]
         forked_log = with_two_histories(body, certificates)
         accused = accused_by(body) if forked_log is None else [member_of(forked_log.certificate.node)]
         described |= {"rule": body.rule, "accused": ", ".join(sorted(accused))}
     if record.header.outcome is not None:
         described["outcome"] = record.header.outcome
-    decision = records[body.permit].body if isinstance(body, Actuation | Start) else body
+    decision = records[body.permit].body if isinstance(body, MaterializationRecord | Start) else body
     if isinstance(decision, Permit | Refusal):
         described["epoch"] = str(epochs[decision.epoch].number)
     return described

@@ -14,7 +14,7 @@ from comity.protocol.bodies.governance import Epoch
 from comity.protocol.errors import ConfigError, VerificationError
 from comity.protocol.limits import ROOTS_BYTES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import Digest, Natural, ShortText, Timestamp, sha256
 from comity.protocol.serialization.toml_document import ROOTS, TomlFormat, parse_toml
@@ -30,7 +30,7 @@ _HEADING: Final = """\
 """
 
 
-class Roots(Form, frozen=True):
+class Roots(CanonicalStruct, frozen=True):
     """A coalition, and the newest of its epochs that the reader trusts.
 
     Attributes:

@@ -29,9 +29,15 @@ from comity.attestation.evaluation.reporting_rights import (
     may_report,
     way_up,
 )
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.contradictions import slot_of
-from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Verification
+from comity.protocol.bodies.execution import (
+    Intent,
+    MaterializationRecord,
+    Observation,
+    Verification,
+    VoteRequest,
+)
 from comity.protocol.bodies.governance import Credential, OwnerPolicy, Suspension
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.decision_inputs.editions import Edition
@@ -43,7 +49,7 @@ from comity.protocol.decision_inputs.governance_index import (
     signed_as,
 )
 from comity.protocol.decision_inputs.launch_tickets import is_second_run, ticket_named
-from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, Voucher
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
 from comity.protocol.pooling.records import Offer
 from comity.protocol.serialization.kinds import kinds_with
@@ -119,7 +125,7 @@ def concerned_ids(records: Iterable[AnyRecord], intent: AnyRecord, ask: AnyRecor
 
 
 @dataclass(slots=True)
-class _Effects:
+class _EffectCollector:
     """The effects of adverse records, collected one record after the other."""
 
     ids: list[bytes] = field(default_factory=list[bytes])
@@ -148,7 +154,7 @@ def authorities_of_inputs(
 def weigh_adverse(
     candidates: Iterable[AnyRecord],
     intent: AnyRecord,
-    ask: VerifiedRecord[Ask] | None,
+    ask: VerifiedRecord[VoteRequest] | None,
     relied: Mapping[bytes, AnyRecord],
     known: Mapping[bytes, AnyRecord],
     speakers: ReportingRights,
@@ -171,9 +177,11 @@ def weigh_adverse(
     concerned = concerned_ids(relied.values(), intent, ask)
     # Reports about other records have no effect. A member that voted for a permit could otherwise fill later votes
     # with reports about its own vote.
-    reported = {i for i, r in relied.items() if isinstance(r.body, Actuation | Observation)} | {intent.id}
-    effects = _Effects()
-    places, vouchers = _Places(relied.values()), only(Voucher, relied.values())
+    reported = {i for i, r in relied.items() if isinstance(r.body, MaterializationRecord | Observation)} | {
+        intent.id
+    }
+    effects = _EffectCollector()
+    places, vouchers = _ConflictIndex(relied.values()), only(Voucher, relied.values())
     under = authorities_of_inputs(relied, everything.get)
     # The relied records are compared with each other, too: anyone who judges again sees the same pairs.
     whole = {**{r.id: r for r in candidates}, **relied}
@@ -189,9 +197,9 @@ def weigh_adverse(
             if record.id not in relied and len(effects.ids) == ADVERSE_PER_VOTE_MAX:
                 # A record that the vote cannot name has no effect: anyone who judges again sees only named records.
                 continue
-            if is_a(record, Misbehaviour):
+            if is_a(record, MisbehaviorProof):
                 hit = _apply_proof(record, relied, ask, effects)
-            elif is_a(record, RecognisedEpoch):
+            elif is_a(record, RecognizedEpoch):
                 hit = _strike_superseded_vouchers(record, vouchers, relied, effects, t)
             elif record.is_adverse():
                 subjects = reported if reporting else concerned
@@ -252,7 +260,7 @@ def _number_of(record: AnyRecord) -> object | None:
     return number_key(record) if record.record.kind.log == "governance" else None
 
 
-class _Places:
+class _ConflictIndex:
     """The relied records by number, by slot and by name of an owner policy. Each of them admits one valid record."""
 
     def __init__(self, relied: Iterable[AnyRecord]) -> None:
@@ -265,7 +273,7 @@ class _Places:
             if isinstance(record.body, OwnerPolicy):
                 self._policies.setdefault((record.member, record.header.name), []).append(record)
 
-    def effect_of(self, record: AnyRecord, effects: _Effects) -> bool:
+    def effect_of(self, record: AnyRecord, effects: _EffectCollector) -> bool:
         """Strike relied records that conflict with a record. Returns whether the record had an effect.
 
         If two records have the same number or the same slot, both are struck. An owner policy with a higher number
@@ -293,7 +301,7 @@ def _apply_to_subjects(
     concerned: AbstractSet[bytes],
     everything: Mapping[bytes, AnyRecord],
     speakers: ReportingRights,
-    effects: _Effects,
+    effects: _EffectCollector,
     t: int | None,
 ) -> bool:
     """Apply an adverse record to the records that it names, if its author is entitled to it.
@@ -321,7 +329,7 @@ def _apply_to_subjects(
                 hit = hit or subject not in effects.struck
                 effects.struck.setdefault(subject, record.header.outcome)
                 continue
-            is_version = isinstance(target.body, Actuation)
+            is_version = isinstance(target.body, MaterializationRecord)
             if is_version and speakers.edition >= Edition.FOURTH and says_out_of_date(record.body):
                 earlier = effects.against.get(subject, ())
                 if all(finding.cause.code != OUT_OF_DATE for finding in earlier):
@@ -353,14 +361,14 @@ def _name_of_failed_check(report: AnyRecord) -> dict[str, Parameter]:
 def is_mark(report: AnyRecord, target: AnyRecord) -> bool:
     """Whether a report only marks an actuation, because an input of the actuation was found wrong later."""
     says = isinstance(report.body, Observation) and report.body.claim == ANCESTOR_FAILED
-    return says and isinstance(target.body, Actuation)
+    return says and isinstance(target.body, MaterializationRecord)
 
 
 def _mark_intents(
     record: AnyRecord,
     under: Mapping[bytes, Mapping[bytes, AnyRecord]],
     everything: Mapping[bytes, AnyRecord],
-    effects: _Effects,
+    effects: _EffectCollector,
     t: int | None,
 ) -> bool:
     """Mark the intents whose authority this record takes back. Returns whether an intent was newly marked.
@@ -379,10 +387,10 @@ def _mark_intents(
 
 
 def _apply_proof(
-    proof: VerifiedRecord[Misbehaviour],
+    proof: VerifiedRecord[MisbehaviorProof],
     relied: Mapping[bytes, AnyRecord],
-    ask: VerifiedRecord[Ask] | None,
-    effects: _Effects,
+    ask: VerifiedRecord[VoteRequest] | None,
+    effects: _EffectCollector,
 ) -> bool:
     """Apply a proof of misbehaviour to the records that it shows. Returns whether the proof had an effect.
 
@@ -408,10 +416,10 @@ def _apply_proof(
 
 
 def _strike_superseded_vouchers(
-    later: VerifiedRecord[RecognisedEpoch],
+    later: VerifiedRecord[RecognizedEpoch],
     vouchers: Iterable[VerifiedRecord[Voucher]],
     relied: Mapping[bytes, AnyRecord],
-    effects: _Effects,
+    effects: _EffectCollector,
     t: int | None,
 ) -> bool:
     """Strike the vouchers from before an epoch of their coalition. Returns whether one was newly struck.
@@ -430,7 +438,10 @@ def _strike_superseded_vouchers(
 
 
 def _refuse_second_run(
-    record: VerifiedRecord[Intent], intent: AnyRecord, relied: Mapping[bytes, AnyRecord], effects: _Effects
+    record: VerifiedRecord[Intent],
+    intent: AnyRecord,
+    relied: Mapping[bytes, AnyRecord],
+    effects: _EffectCollector,
 ) -> bool:
     """Refuse an intent if another run used its launch ticket, which is for one run.
 

@@ -14,12 +14,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.attestation.authority.credentials import Chain, ReliedRecords, bound_problem, read_chain
+from comity.attestation.authority.credentials import (
+    CredentialChain,
+    DependencyRecords,
+    bound_problem,
+    read_chain,
+)
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.bodies.governance import Taxonomy
-from comity.protocol.bodies.outcome import Cause, Mode
+from comity.protocol.bodies.outcome import Cause, OutcomeKind
 from comity.protocol.serialization.verified import VerifiedRecord, only
 
 DECLINED: Final = "approval_declined"
@@ -30,8 +35,8 @@ OWN_INTENT: Final = "own_intent"
 
 def approvals_for(
     intent: VerifiedRecord[Intent],
-    requester: Chain,
-    relied: ReliedRecords,
+    requester: CredentialChain,
+    relied: DependencyRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,
@@ -47,24 +52,24 @@ def approvals_for(
         if record.body.claim != "approval":
             continue
         chain = _approver(record, intent, requester, relied, epoch, taxonomy, t)
-        if isinstance(chain, Chain):
+        if isinstance(chain, CredentialChain):
             classes.update(chain.classes)
         else:
             cause = Cause(code="approval_not_counted", parameters={"member": record.member, "reason": chain})
             # One note per member is enough, however many invalid approvals the member sent.
-            notes.setdefault(record.member, Finding(Mode.EXECUTE, cause))
+            notes.setdefault(record.member, Finding(OutcomeKind.EXECUTE, cause))
     return frozenset(classes), tuple(notes[member] for member in sorted(notes))
 
 
 def _approver(
     record: VerifiedRecord[Observation],
     intent: VerifiedRecord[Intent],
-    requester: Chain,
-    relied: ReliedRecords,
+    requester: CredentialChain,
+    relied: DependencyRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,
-) -> Chain | str:
+) -> CredentialChain | str:
     """The chain of an approval that counts, or the reason why it does not.
 
     The chain must be valid at t, may not share a subject or key with the requester's, and must allow `approve` for
@@ -97,12 +102,12 @@ def approving_credential(
 def approving_chain(
     credential: bytes,
     intent: VerifiedRecord[Intent],
-    requester: Chain,
-    relied: ReliedRecords,
+    requester: CredentialChain,
+    relied: DependencyRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,
-) -> Chain | Finding | str:
+) -> CredentialChain | Finding | str:
     """The chain under which a credential's holder may approve an intent at t, or why an approval would not count.
 
     A finding comes from `read_chain`, or says that a bound of the credential would be exceeded. A text is `OWN_INTENT`.

@@ -16,8 +16,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-from comity.protocol.bodies.execution import Actuation, Claim, Intent, Item, ItemClass, Permit, Vote
-from comity.protocol.bodies.outcome import Cause, Extent, Mode, Outcome, indices_of, union
+from comity.protocol.bodies.execution import (
+    Claim,
+    Intent,
+    MaterializationRecord,
+    OutputPartition,
+    PartitionGroup,
+    Permit,
+    Vote,
+)
+from comity.protocol.bodies.outcome import Cause, Extent, Outcome, OutcomeKind, indices_of, union
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
     column_key,
@@ -52,10 +60,10 @@ def columns_outside(extent: Extent, columns: Sequence[str]) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class PermittedClass:
+class PermittedGroup:
     """A class of an intent, with the claim that permits it. The claim has the mode and the obligations."""
 
-    group: ItemClass
+    group: PartitionGroup
     claim: Claim
 
     def inputs(self) -> Iterable[bytes]:
@@ -105,7 +113,7 @@ class PermittedClass:
         if not self.keys_withheld():
             return columns_outside(self.claim.extent, self.group.columns)
         bodies = (record.body for record in map(find, self.inputs()) if record is not None)
-        versions = (body for body in bodies if isinstance(body, Actuation))
+        versions = (body for body in bodies if isinstance(body, MaterializationRecord))
         copies = (note.name for note in self.group.column_notes if note.copy_of)
         return self.columns_beyond(
             [*copies, *(name for version in versions for name in version.content.columns)]
@@ -113,10 +121,10 @@ class PermittedClass:
 
 
 @dataclass(frozen=True, slots=True)
-class PermittedItem(PermittedClass):
+class PermittedPartition(PermittedGroup):
     """One output, with the intent that asks for it and the permit that allows it."""
 
-    item: Item
+    item: OutputPartition
     intent: Intent
     permit: Permit
 
@@ -128,12 +136,14 @@ class PermittedItem(PermittedClass):
         return outcomes_on(self.claim.index, map(find, self.permit.votes))
 
 
-def permitted_classes(intent: Intent, claims: Iterable[Claim]) -> list[PermittedClass]:
+def permitted_classes(intent: Intent, claims: Iterable[Claim]) -> list[PermittedGroup]:
     """The claims of a sound permit, each with its class."""
-    return [PermittedClass(intent.classes[claim.index], claim) for claim in claims]
+    return [PermittedGroup(intent.classes[claim.index], claim) for claim in claims]
 
 
-def permitted_items(intent: Intent, permit: Permit, asset: str, partition: str) -> Iterator[PermittedItem]:
+def permitted_items(
+    intent: Intent, permit: Permit, asset: str, partition: str
+) -> Iterator[PermittedPartition]:
     """The items for a partition of an asset that a permit allows. An intent that a node has drafted has at most one.
 
     The search ends at a claim that names a class or an item which the intent lacks.
@@ -148,10 +158,10 @@ def permitted_items(intent: Intent, permit: Permit, asset: str, partition: str) 
             return
         for index in _item_indices(group, partition):
             if any(first <= index <= last for first, last in ranges):
-                yield PermittedItem(group, claim, group.items[index], intent, permit)
+                yield PermittedPartition(group, claim, group.items[index], intent, permit)
 
 
-def _item_indices(group: ItemClass, partition: str) -> Iterator[int]:
+def _item_indices(group: PartitionGroup, partition: str) -> Iterator[int]:
     """The indices of the items for a partition. The search goes through all items only if the first does not serve."""
     first = group.index_of(partition)
     if first is not None:
@@ -159,7 +169,7 @@ def _item_indices(group: ItemClass, partition: str) -> Iterator[int]:
         yield from (i for i, item in enumerate(group.items) if item.partition == partition and i != first)
 
 
-def item_filled(version: Actuation, intent: Intent, permit: Permit) -> PermittedItem | None:
+def item_filled(version: MaterializationRecord, intent: Intent, permit: Permit) -> PermittedPartition | None:
     """The item that a version fills; None if the permit allows no item with its slot."""
     for permitted in permitted_items(intent, permit, version.asset, version.partition):
         if (permitted.item.generation, permitted.item.previous) == (version.generation, version.previous):
@@ -167,7 +177,7 @@ def item_filled(version: Actuation, intent: Intent, permit: Permit) -> Permitted
     return None
 
 
-def read_version(made: Actuation, find: FindRecord) -> PermittedItem | None:
+def read_version(made: MaterializationRecord, find: FindRecord) -> PermittedPartition | None:
     """How a version was permitted; None if its intent or its permit is not held, or does not allow it."""
     intent, permit = find(made.intent), find(made.permit)
     if intent is None or not isinstance(intent.body, Intent):
@@ -191,6 +201,10 @@ def causes_in(outcomes: Iterable[Outcome]) -> tuple[Cause, ...]:
     return union(*(outcome.causes for outcome in outcomes))
 
 
-def mode_without_claim(outcomes: Iterable[Outcome]) -> Mode:
+def mode_without_claim(outcomes: Iterable[Outcome]) -> OutcomeKind:
     """The mode of a class that a decision does not permit: it is refused if a vote refuses it, and waits otherwise."""
-    return Mode.REFUSE if any(outcome.mode is Mode.REFUSE for outcome in outcomes) else Mode.DEFER
+    return (
+        OutcomeKind.REFUSE
+        if any(outcome.mode is OutcomeKind.REFUSE for outcome in outcomes)
+        else OutcomeKind.DEFER
+    )

@@ -16,11 +16,11 @@ from typing import Final
 import msgspec
 
 from comity.attestation.authority.findings import Finding, defer, refuse, short
-from comity.attestation.evaluation.evaluation_context import Case, Governance
-from comity.attestation.evaluation.lineage import Input
-from comity.attestation.evaluation.owners import Source, was_member
+from comity.attestation.evaluation.evaluation_context import EvaluationContext, Governance
+from comity.attestation.evaluation.lineage import VerifiedInput
+from comity.attestation.evaluation.owners import SourceVersion, was_member
 from comity.attestation.evaluation.recognition import (
-    Key,
+    VoucherKey,
     classes_behind,
     covers,
     key_of,
@@ -29,7 +29,7 @@ from comity.attestation.evaluation.recognition import (
     untranslated,
     vouchers_among,
 )
-from comity.protocol.bodies.execution import Actuation, Crossing, Intent, ItemClass
+from comity.protocol.bodies.execution import Crossing, Intent, MaterializationRecord, PartitionGroup
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.verified import AnyRecord, is_a
@@ -46,25 +46,27 @@ class CrossingSource:
     state: GovernanceState
     marked: bool
     is_named: bool = False
-    needs: Key | None = None
+    needs: VoucherKey | None = None
     """The voucher that would count for it."""
 
 
-class Vouchers:
+class ValidVouchers:
     """The vouchers that count in one judgement."""
 
-    def __init__(self, case: Case, relied: Mapping[bytes, AnyRecord]) -> None:
+    def __init__(self, case: EvaluationContext, relied: Mapping[bytes, AnyRecord]) -> None:
         self._case, t = case, case.ask.body.t
         self.recognitions = case.governance.recognitions(t)
         self.held = (
-            vouchers_among(relied, case.governance, t).keys() if self.recognitions else frozenset[Key]()
+            vouchers_among(relied, case.governance, t).keys()
+            if self.recognitions
+            else frozenset[VoucherKey]()
         )
-        self._behind: dict[tuple[bytes, str], set[Key]] = {}
+        self._behind: dict[tuple[bytes, str], set[VoucherKey]] = {}
 
-    def has(self, key: Key) -> bool:
+    def has(self, key: VoucherKey) -> bool:
         return key in self.held or key[2] in self._case.foreseen
 
-    def lacking(self, group: ItemClass, sources: Sequence[Source]) -> list[Finding]:
+    def lacking(self, group: PartitionGroup, sources: Sequence[SourceVersion]) -> list[Finding]:
         """The reasons why `input_vouched` is false for a class; empty if it is true."""
         lacks = {
             source.asset: lack for source in sources if (lack := self._voucher_problem(source)) is not None
@@ -73,13 +75,13 @@ class Vouchers:
             return [defer("input_not_vouched", input=group.asset)]
         return [lacks[name] for name in sorted(lacks)[:LACKS_NAMED_MAX]]
 
-    def _voucher_problem(self, source: Source) -> Finding | None:
-        keys: Iterable[Key] = ()
+    def _voucher_problem(self, source: SourceVersion) -> Finding | None:
+        keys: Iterable[VoucherKey] = ()
         if isinstance(source, CrossingSource) and source.needs is not None:
             keys = (source.needs,)
         elif isinstance(source, CrossingSource) or not source.state.vouched:
             return defer("input_not_vouched", input=source.asset)
-        elif isinstance(source, Input):
+        elif isinstance(source, VerifiedInput):
             keys = self._keys_behind(source.actuation.body)
         if missing := [key for key in keys if not self.has(key)]:
             carrier, coalition, _ = min(missing)
@@ -89,14 +91,16 @@ class Vouchers:
             return defer("voucher_missing", input=source.asset, coalition=name, member=carrier)
         return None
 
-    def _keys_behind(self, version: Actuation) -> set[Key]:
+    def _keys_behind(self, version: MaterializationRecord) -> set[VoucherKey]:
         which, intent = (version.intent, version.asset), self._case.relied.get(version.intent)
         if which not in self._behind and is_a(intent, Intent):
             self._behind[which] = keys_in(intent, classes_behind(intent.body, version.asset))
         return self._behind.get(which, set())
 
 
-def crossing_sources(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSource]:
+def crossing_sources(
+    case: EvaluationContext, group: PartitionGroup, vouchers: ValidVouchers
+) -> list[CrossingSource]:
     """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name.
 
     A recognised coalition's voucher, held or foreseen by a dry run, gives its weight and at most the recognised tier.
@@ -124,7 +128,7 @@ def crossing_sources(case: Case, group: ItemClass, vouchers: Vouchers) -> list[C
     return sources
 
 
-def as_stated(case: Case, group: ItemClass) -> list[CrossingSource]:
+def as_stated(case: EvaluationContext, group: PartitionGroup) -> list[CrossingSource]:
     """The crossings of a class with the tier that their writer states, and the owners that can allow a lower one."""
     sources: list[CrossingSource] = []
     for crossing in group.crossings:
@@ -134,7 +138,7 @@ def as_stated(case: Case, group: ItemClass) -> list[CrossingSource]:
     return sources
 
 
-def crossing_findings(case: Case, group: ItemClass) -> Iterator[Finding]:
+def crossing_findings(case: EvaluationContext, group: PartitionGroup) -> Iterator[Finding]:
     """Refuse a crossing under the name of another member's asset, or with less than a recognised coalition states."""
     recognitions = case.governance.recognitions(case.ask.body.t) if group.crossings else {}
     epoch = case.governance.epoch

@@ -17,18 +17,18 @@ from comity.attestation.evaluation.reporting_rights import ReportingRights
 from comity.attestation.policy.engine import CodeFacts
 from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.rules import CompiledRules
-from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent
+from comity.protocol.bodies.execution import GroupEvaluation, Intent, VoteRequest
 from comity.protocol.bodies.governance import AssetRule, Export, Policy, Recognition, Taxonomy
 from comity.protocol.bodies.outcome import Need, Outcome
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.pooling.records import is_for_questions, is_of_another
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import Code, Digest, Natural
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 if TYPE_CHECKING:
-    from comity.attestation.evaluation.lineage import Input
+    from comity.attestation.evaluation.lineage import VerifiedInput
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ class AssumedNeeds:
     trust: frozenset[str] = frozenset()
     reviews: frozenset[tuple[str, str]] = frozenset()
     """Reviews by persons, each with a class and a member. Either may be empty."""
-    inputs: tuple[Input, ...] = ()
+    inputs: tuple[VerifiedInput, ...] = ()
     """Inputs that every class reads beside those of the intent, as if they had been made under a permit."""
 
     def reviewed(self, writer: str, owners: Iterable[str]) -> CodeFacts:
@@ -153,7 +153,7 @@ class AssumedNeeds:
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class EvaluationContext:
     """One ask, ready to be judged.
 
     Attributes:
@@ -167,7 +167,7 @@ class Case:
 
     governance: Governance
     intent: VerifiedRecord[Intent]
-    ask: VerifiedRecord[Ask]
+    ask: VerifiedRecord[VoteRequest]
     relied: Mapping[bytes, AnyRecord]
     candidates: tuple[AnyRecord, ...] = ()
     known: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
@@ -182,19 +182,19 @@ class Case:
         )
 
 
-class BundleWorking(Form, frozen=True):
+class PolicyTrace(CanonicalStruct, frozen=True):
     """The outcome that one bundle, or the rules of one owner, gave for one class of items."""
 
     bundle: Digest
     outcome: Outcome
 
 
-class ClassWorking(Form, frozen=True):
+class GroupTrace(CanonicalStruct, frozen=True):
     """How the judgement of one class came about."""
 
-    judgement: ClassJudgement
+    judgement: GroupEvaluation
     supports: tuple[tuple[str, str, Natural], ...] = ()
-    bundles: tuple[BundleWorking, ...] = ()
+    bundles: tuple[PolicyTrace, ...] = ()
     approvals: tuple[str, ...] = ()
     input_checks: tuple[str, ...] = ()
     tier: Natural = 0
@@ -204,29 +204,29 @@ class ClassWorking(Form, frozen=True):
     """The statements about the code that count."""
 
 
-class Working(Form, frozen=True):
+class EvaluationTrace(CanonicalStruct, frozen=True):
     """The full working of a vote, whose digest the vote carries."""
 
-    classes: tuple[ClassWorking, ...]
+    classes: tuple[GroupTrace, ...]
     adverse: tuple[Digest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class Evaluation:
     """The content of a vote, and the working behind it.
 
     Attributes:
         expires: the earliest end of the lease, of a credential, a ticket or an approval that it rests on.
     """
 
-    classes: tuple[ClassJudgement, ...]
+    classes: tuple[GroupEvaluation, ...]
     adverse: tuple[bytes, ...]
-    working: Working
+    working: EvaluationTrace
     expires: int
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class EvaluationFault:
     """The judgement could not be made here: this voter abstains, and abstention supports nothing (law 4)."""
 
     code: str

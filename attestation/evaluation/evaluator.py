@@ -15,39 +15,46 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
-from comity.attestation.authority.credentials import Chain, bound_problem, read_chain, ticket_for
+from comity.attestation.authority.credentials import CredentialChain, bound_problem, read_chain, ticket_for
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.findings import Finding, Findings, defer, refuse, short, version_named
+from comity.attestation.authority.findings import (
+    Finding,
+    FindingCollector,
+    defer,
+    refuse,
+    short,
+    version_named,
+)
 from comity.attestation.evaluation.adverse import NOTHING, AdverseEffects, weigh_adverse
 from comity.attestation.evaluation.approvals import approvals_for
 from comity.attestation.evaluation.crossing import (
-    Vouchers,
+    ValidVouchers,
     as_stated,
     crossing_findings,
     crossing_sources,
     heard_here,
 )
 from comity.attestation.evaluation.evaluation_context import (
-    BundleWorking,
-    Case,
-    ClassWorking,
-    Fault,
-    Judgement,
-    Working,
+    Evaluation,
+    EvaluationContext,
+    EvaluationFault,
+    EvaluationTrace,
+    GroupTrace,
+    PolicyTrace,
 )
 from comity.attestation.evaluation.evidence import EvidenceResult, appraise
 from comity.attestation.evaluation.export_classes import classes_of_output
 from comity.attestation.evaluation.inherited_classes import classes_to_record
 from comity.attestation.evaluation.lineage import (
-    Certificates,
-    Input,
-    Parent,
+    ParentOutput,
+    PermitCheckCache,
+    VerifiedInput,
     read_input,
     realm_problem,
     with_obligations,
 )
 from comity.attestation.evaluation.owners import (
-    Source,
+    SourceVersion,
     live_owners,
     owner_policies,
     owners_after,
@@ -55,28 +62,28 @@ from comity.attestation.evaluation.owners import (
     transitions_for,
 )
 from comity.attestation.evaluation.passed_checks import checks_passed
-from comity.attestation.evaluation.policy_facts import BundleRequest, bundle_outcomes
+from comity.attestation.evaluation.policy_facts import PartitionGroupFacts, bundle_outcomes
 from comity.attestation.evaluation.reporting_rights import ReportingRights
 from comity.attestation.evaluation.reviews import (
-    CountedStatements,
     SignedStatement,
+    ValidCodeStatements,
     count_statements,
     statements,
 )
 from comity.attestation.evaluation.tally import restrictions_overflow
-from comity.attestation.evaluation.weighting import Support, weigh
+from comity.attestation.evaluation.weighting import WeightContribution, weigh
 from comity.attestation.policy.engine import CodeFacts
 from comity.attestation.policy.obligation_columns import with_copies
 from comity.protocol.bodies.execution import (
-    Actuation,
-    ClassJudgement,
-    ItemClass,
+    GroupEvaluation,
     LaunchTicket,
+    MaterializationRecord,
     Observation,
+    PartitionGroup,
     Transition,
 )
 from comity.protocol.bodies.governance import Credential, OwnerPolicy, ReferenceValues
-from comity.protocol.bodies.outcome import Mode, Need, Obligation, Outcome, full_extent, meet, union
+from comity.protocol.bodies.outcome import Need, Obligation, Outcome, OutcomeKind, full_extent, meet, union
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.decision_inputs.governance_state import GovernanceState
@@ -95,24 +102,24 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)
-class _InputReading:
+class _InputCheckResult:
     """One input and its state's canonical bytes. If `usable` is None, the findings say what is wrong or missing."""
 
-    usable: Input | None
+    usable: VerifiedInput | None
     state: bytes
     findings: tuple[Finding, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class _CaseFacts:
+class _RequestFacts:
     """The facts that apply to every class of a case."""
 
-    case: Case
+    case: EvaluationContext
     adverse: AdverseEffects
     relied: Mapping[bytes, AnyRecord]
-    certificates: Certificates
+    certificates: PermitCheckCache
     findings: tuple[Finding, ...]
-    chain: Chain | None
+    chain: CredentialChain | None
     ticketed: bool
     appraisal: EvidenceResult
     approvals: frozenset[str]
@@ -120,11 +127,11 @@ class _CaseFacts:
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
     statements: Mapping[bytes | None, list[SignedStatement]]
     """The statements about code, by the digests of code for which they may count."""
-    vouchers: Vouchers
-    inputs_read: dict[bytes, _InputReading] = field(default_factory=dict[bytes, "_InputReading"])
+    vouchers: ValidVouchers
+    inputs_read: dict[bytes, _InputCheckResult] = field(default_factory=dict[bytes, "_InputCheckResult"])
 
 
-def judge(case: Case) -> Judgement | Fault:
+def judge(case: EvaluationContext) -> Evaluation | EvaluationFault:
     """Judge an ask: execute, restrict, defer or refuse each class (group of like outputs) of its intent.
 
     If adverse records such as revocations count, the ask is judged without and with them, and only what both
@@ -132,12 +139,12 @@ def judge(case: Case) -> Judgement | Fault:
     Returns the content of the vote, or a fault if a policy cannot be evaluated. The voter then abstains.
     """
     alone = _judge_once(case, NOTHING)
-    if isinstance(alone, Fault):
+    if isinstance(alone, EvaluationFault):
         return alone
     adverse, classes = _weigh_candidates(case), alone
     if adverse.counts():
         against = _judge_once(case, adverse)
-        if isinstance(against, Fault):
+        if isinstance(against, EvaluationFault):
             return against
         groups = case.intent.body.classes
         classes = tuple(
@@ -145,29 +152,29 @@ def judge(case: Case) -> Judgement | Fault:
             for without_adverse, with_adverse, group in zip(alone, against, groups, strict=True)
         )
     classes = tuple(_compact(_refuse_overflow(working)) for working in classes)
-    working = Working(classes=classes, adverse=adverse.ids)
+    working = EvaluationTrace(classes=classes, adverse=adverse.ids)
     judgements = tuple(class_working.judgement for class_working in classes)
-    return Judgement(judgements, adverse.ids, working, _expires(case, adverse))
+    return Evaluation(judgements, adverse.ids, working, _expires(case, adverse))
 
 
-def code_counted(case: Case) -> list[CountedStatements]:
+def code_counted(case: EvaluationContext) -> list[ValidCodeStatements]:
     """For each class: the statements about its code that `judge` counts. No rule is evaluated."""
     adverse = _weigh_candidates(case)
     facts = _case_facts(case, adverse if adverse.counts() else NOTHING)
     return [_counted_statements(facts, group) for group in case.intent.body.classes]
 
 
-def _weigh_candidates(case: Case) -> AdverseEffects:
+def _weigh_candidates(case: EvaluationContext) -> AdverseEffects:
     return weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
 
 
-def _counted_statements(facts: _CaseFacts, group: ItemClass) -> CountedStatements:
+def _counted_statements(facts: _RequestFacts, group: PartitionGroup) -> ValidCodeStatements:
     if facts.chain is None:
-        return CountedStatements(facts.case.intent.member)
+        return ValidCodeStatements(facts.case.intent.member)
     return count_statements(facts.statements.get(group.source, ()), facts.case.intent, group, facts.chain)
 
 
-def _expires(case: Case, adverse: AdverseEffects) -> int:
+def _expires(case: EvaluationContext, adverse: AdverseEffects) -> int:
     """A vote ends after `LEASE_S`, or when the intent, its key or a supporting record ends. Past ends are ignored."""
     t = case.ask.body.t
     records = (*case.relied.values(), *adverse.added.values())
@@ -180,7 +187,7 @@ def _expires(case: Case, adverse: AdverseEffects) -> int:
     return min(end for end in ends if end > t)
 
 
-def _meet_judgements(alone: ClassWorking, against: ClassWorking, group: ItemClass) -> ClassWorking:
+def _meet_judgements(alone: GroupTrace, against: GroupTrace, group: PartitionGroup) -> GroupTrace:
     """Allow only what is allowed both without adverse records (`alone`) and with them. State and weight ignore them.
 
     The owners to be heard are those of both judgements: an owner that withdrew a standing consent is heard again.
@@ -192,20 +199,20 @@ def _meet_judgements(alone: ClassWorking, against: ClassWorking, group: ItemClas
     return msgspec.structs.replace(against, judgement=judgement)
 
 
-def _judge_once(case: Case, adverse: AdverseEffects) -> tuple[ClassWorking, ...] | Fault:
+def _judge_once(case: EvaluationContext, adverse: AdverseEffects) -> tuple[GroupTrace, ...] | EvaluationFault:
     """Judge the classes in their order, because a class may be made from the outputs of earlier classes."""
     facts = _case_facts(case, adverse)
-    workings: list[ClassWorking] = []
-    outputs: list[Parent] = []
+    workings: list[GroupTrace] = []
+    outputs: list[ParentOutput] = []
     for index, group in enumerate(case.intent.body.classes):
         working = _judge_class(facts, index, group, outputs)
-        if isinstance(working, Fault):
+        if isinstance(working, EvaluationFault):
             return working
         workings.append(working)
     return tuple(workings)
 
 
-def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
+def _case_facts(case: EvaluationContext, adverse: AdverseEffects) -> _RequestFacts:
     """Check the ask, credential chain, requester, evidence and approvals. Records `struck` as invalid do not count.
 
     The requester needs a launch ticket, unless it is automation under the node's own key. A missing ticket or
@@ -215,7 +222,7 @@ def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
     struck = adverse.struck
     records = {**case.relied, **adverse.added}
     relied = {record_id: record for record_id, record in records.items() if record_id not in struck}
-    findings = Findings()
+    findings = FindingCollector()
     findings.extend(_ask_findings(case, struck))
     if adverse.overflows:
         findings.add(refuse("adverse_many", adverse_max=ADVERSE_PER_VOTE_MAX))
@@ -242,8 +249,8 @@ def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
         alone, _ = appraise(intent, case.relied, governance.epoch, t, governance.edition)
         if alone.tier > appraisal.tier:
             findings.add(defer("evidence_struck", tier=alone.tier))
-    vouchers = Vouchers(case, relied)
-    if struck and vouchers.held != Vouchers(case, case.relied).held:
+    vouchers = ValidVouchers(case, relied)
+    if struck and vouchers.held != ValidVouchers(case, case.relied).held:
         # For the same reason, the state would say that the data are vouched for.
         findings.add(defer("voucher_struck"))
     about_code = _statements_by_digest(case, relied, appraisal)
@@ -254,11 +261,11 @@ def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
         if valid_chain is not None
         else (frozenset[str](), ())
     )
-    return _CaseFacts(
+    return _RequestFacts(
         case=case,
         adverse=adverse,
         relied=relied,
-        certificates=Certificates(relied),
+        certificates=PermitCheckCache(relied),
         findings=tuple(findings.collected),
         chain=valid_chain,
         ticketed=ticketed,
@@ -272,7 +279,7 @@ def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
 
 
 def _statements_by_digest(
-    case: Case, relied: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
+    case: EvaluationContext, relied: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
 ) -> dict[bytes | None, list[SignedStatement]]:
     """The statements about code, by digest. From tier 1 on, only digests that the evidence binds count."""
     if case.governance.edition < Edition.FOURTH:
@@ -286,7 +293,7 @@ def _statements_by_digest(
 
 
 def _code_facts(
-    facts: _CaseFacts, group: ItemClass, sources: Iterable[Source]
+    facts: _RequestFacts, group: PartitionGroup, sources: Iterable[SourceVersion]
 ) -> tuple[CodeFacts, tuple[bytes, ...]]:
     """The facts about the code of a class, and the ids of the statements that they follow from."""
     case, intent = facts.case, facts.case.intent
@@ -299,7 +306,7 @@ def _code_facts(
     return about_code.facts().with_reviews(supposed_reviews), tuple(ids)
 
 
-def _ask_findings(case: Case, struck: Mapping[bytes, str]) -> list[Finding]:
+def _ask_findings(case: EvaluationContext, struck: Mapping[bytes, str]) -> list[Finding]:
     """Refuse unless intent and ask belong together, are in force, and are of this coalition."""
     intent, ask, epoch = case.intent, case.ask, case.governance.epoch
     t = ask.body.t
@@ -330,12 +337,12 @@ def _ask_findings(case: Case, struck: Mapping[bytes, str]) -> list[Finding]:
 
 
 def _judge_class(
-    facts: _CaseFacts, index: int, group: ItemClass, outputs: list[Parent]
-) -> ClassWorking | Fault:
+    facts: _RequestFacts, index: int, group: PartitionGroup, outputs: list[ParentOutput]
+) -> GroupTrace | EvaluationFault:
     """Judge one class of items, and append its output to `outputs`. The strictest finding or policy decides."""
     case, governance = facts.case, facts.case.governance
     intent, t = case.intent, case.ask.body.t
-    findings = Findings(list(facts.findings))
+    findings = FindingCollector(list(facts.findings))
     findings.extend(_class_findings(facts, index, group))
     inputs, input_findings = _read_inputs(facts, group)
     findings.extend(input_findings)
@@ -344,11 +351,11 @@ def _judge_class(
     input_assets = (source.actuation.body.asset for source in inputs)
     read_assets = (*input_assets, *(parent.asset for parent in parents))
     findings.extend(_extract_findings(governance.edition, read_assets))
-    sources: tuple[Source, ...] = (*inputs, *parents, *crossing_sources(case, group, facts.vouchers))
+    sources: tuple[SourceVersion, ...] = (*inputs, *parents, *crossing_sources(case, group, facts.vouchers))
     unvouched = facts.vouchers.lacking(group, sources)
     # Data stay in their preview (realm), and reach a lower trust tier (slope) only if their owners allow it.
     # Both checks take data from other coalitions as the writer states them, whatever a voucher says.
-    read_sources: tuple[Source, ...] = (*inputs, *as_stated(case, group))
+    read_sources: tuple[SourceVersion, ...] = (*inputs, *as_stated(case, group))
     findings.add(realm_problem(intent.header.realm, read_sources))
     transitions = transitions_for(group.asset, intent.body.purpose, facts.relied, governance.epoch, t)
     findings.extend(_slope_findings(facts, group, read_sources, transitions))
@@ -356,7 +363,7 @@ def _judge_class(
     findings.extend(_overflow_findings(owners, sources))
     weight, supports = _weight(facts, inputs)
     code, about_code = _code_facts(facts, group, sources)
-    request = BundleRequest(
+    request = PartitionGroupFacts(
         case=case,
         group=group,
         chain=facts.chain,
@@ -374,21 +381,23 @@ def _judge_class(
     )
     # Without a valid credential chain, a finding already stops the class, and no policy is evaluated.
     evaluations = bundle_outcomes(request) if facts.chain is not None else ()
-    if isinstance(evaluations, Fault):
+    if isinstance(evaluations, EvaluationFault):
         return evaluations
     findings.extend(_weight_findings(facts, weight))
     outcome = _outcome(facts, findings, evaluations, unvouched, group)
     outcome, state = _with_column_classes(facts, request, outcome, _state(facts, request, owners, weight))
     is_tainted = any(source.marked for source in sources)
-    outputs.append(Parent(group.asset, outcome, with_obligations(state, outcome.obligations), is_tainted))
-    judgement = ClassJudgement(
+    outputs.append(
+        ParentOutput(group.asset, outcome, with_obligations(state, outcome.obligations), is_tainted)
+    )
+    judgement = GroupEvaluation(
         outcome=outcome,
         weight=weight,
         state=state,
         # A permit needs the votes of these owners. Owners that were never members are heard in their own coalition.
         live=heard_here(governance, live_owners(sources, facts.policies, t))[:OWNERS_MAX],
     )
-    return ClassWorking(
+    return GroupTrace(
         judgement=judgement,
         supports=tuple((support.code, support.source, support.weight) for support in supports),
         bundles=evaluations,
@@ -402,9 +411,9 @@ def _judge_class(
 
 
 def _slope_findings(
-    facts: _CaseFacts,
-    group: ItemClass,
-    read_sources: tuple[Source, ...],
+    facts: _RequestFacts,
+    group: PartitionGroup,
+    read_sources: tuple[SourceVersion, ...],
     transitions: tuple[VerifiedRecord[Transition], ...],
 ) -> Iterator[Finding]:
     """Defer a flow of data to a lower trust tier, unless their owners allow it, or a dry run supposes so."""
@@ -426,27 +435,27 @@ def _extract_findings(edition: Edition, read_assets: tuple[str, ...]) -> list[Fi
 
 
 def _outcome(
-    facts: _CaseFacts,
-    findings: Findings,
-    evaluations: tuple[BundleWorking, ...],
+    facts: _RequestFacts,
+    findings: FindingCollector,
+    evaluations: tuple[PolicyTrace, ...],
     unvouched: list[Finding],
-    group: ItemClass,
+    group: PartitionGroup,
 ) -> Outcome:
     """Allow only what all findings and policies allow. A deferral also says why approvals or vouchers did not count."""
     full = full_extent(len(group.items), len(group.columns))
     outcome = findings.outcome(full)
     for working in evaluations:
         outcome = meet(outcome, with_copies(working.outcome, group.column_notes), full)
-    if outcome.mode is Mode.DEFER and facts.notes:
-        outcome = meet(outcome, Findings(list(facts.notes)).outcome(full), full)
-    needs_voucher = outcome.mode is Mode.DEFER and any(need.code == VOUCHER for need in outcome.needs)
+    if outcome.mode is OutcomeKind.DEFER and facts.notes:
+        outcome = meet(outcome, FindingCollector(list(facts.notes)).outcome(full), full)
+    needs_voucher = outcome.mode is OutcomeKind.DEFER and any(need.code == VOUCHER for need in outcome.needs)
     if needs_voucher and facts.case.governance.edition >= Edition.FOURTH:
-        outcome = meet(outcome, Findings(unvouched).outcome(full), full)
+        outcome = meet(outcome, FindingCollector(unvouched).outcome(full), full)
     return outcome
 
 
 def _with_column_classes(
-    facts: _CaseFacts, request: BundleRequest, outcome: Outcome, state: GovernanceState
+    facts: _RequestFacts, request: PartitionGroupFacts, outcome: Outcome, state: GovernanceState
 ) -> tuple[Outcome, GovernanceState]:
     """Add the classes that the columns have or inherit to the state.
 
@@ -462,25 +471,25 @@ def _with_column_classes(
         problem = problem or defer("release_struck", asset=group.asset)
     if problem is not None:
         full = full_extent(len(group.items), len(group.columns))
-        outcome = meet(outcome, Findings([problem]).outcome(full), full)
+        outcome = meet(outcome, FindingCollector([problem]).outcome(full), full)
     if classes:
         state = msgspec.structs.replace(state, column_classes=classes)
     return outcome, state
 
 
-def _parent_findings(group: ItemClass, index: int, parents: list[Parent]) -> Iterator[Finding]:
+def _parent_findings(group: PartitionGroup, index: int, parents: list[ParentOutput]) -> Iterator[Finding]:
     """Pass on the refusal or deferral of a parent: an earlier output of the intent that this output is made from."""
     if any(position >= index for position in group.parents):
         yield refuse("lineage_wrong", asset=group.asset)
     for parent in parents:
         outcome = parent.outcome
-        if outcome.mode is Mode.REFUSE:
+        if outcome.mode is OutcomeKind.REFUSE:
             yield refuse("parent_refused", asset=parent.asset)
-        elif outcome.mode is Mode.DEFER:
+        elif outcome.mode is OutcomeKind.DEFER:
             yield defer("parent_deferred", *outcome.needs, asset=parent.asset)
 
 
-def _overflow_findings(owners: tuple[str, ...], inputs: Iterable[Source]) -> Iterator[Finding]:
+def _overflow_findings(owners: tuple[str, ...], inputs: Iterable[SourceVersion]) -> Iterator[Finding]:
     """Refuse an output that would inherit more owners, classes or restrictions than a governance state can carry."""
     if len(owners) > OWNERS_MAX:
         yield refuse("owners_many", owners_max=OWNERS_MAX)
@@ -490,34 +499,34 @@ def _overflow_findings(owners: tuple[str, ...], inputs: Iterable[Source]) -> Ite
         yield refuse("classes_many", classes_max=TERMS_MAX)
 
 
-def _refuse_overflow(working: ClassWorking) -> ClassWorking:
+def _refuse_overflow(working: GroupTrace) -> GroupTrace:
     """Refuse a class whose output could not be recorded: its state cannot carry the obligations of the decision."""
     judgement = working.judgement
-    permits = judgement.outcome.mode.rank >= Mode.RESTRICT.rank
+    permits = judgement.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
     if not permits or not restrictions_overflow(judgement.state, judgement.outcome.obligations):
         return working
     refused = refuse("classes_many", classes_max=TERMS_MAX).cause
     outcome = msgspec.structs.replace(
-        judgement.outcome, mode=Mode.REFUSE, causes=union(judgement.outcome.causes, (refused,))
+        judgement.outcome, mode=OutcomeKind.REFUSE, causes=union(judgement.outcome.causes, (refused,))
     )
     return msgspec.structs.replace(working, judgement=msgspec.structs.replace(judgement, outcome=outcome))
 
 
-def _compact(working: ClassWorking) -> ClassWorking:
+def _compact(working: GroupTrace) -> GroupTrace:
     """Remove the parts of an outcome that mean nothing below *restrict*: extent, obligations, and needs of a refusal.
 
     This is the last step, because the meet of a deferral and another outcome looks at both extents.
     """
     outcome = working.judgement.outcome
-    if outcome.mode.rank >= Mode.RESTRICT.rank:
+    if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
         return working
-    needs = outcome.needs if outcome.mode is Mode.DEFER else ()
+    needs = outcome.needs if outcome.mode is OutcomeKind.DEFER else ()
     compacted = Outcome(mode=outcome.mode, extent=full_extent(0, 0), needs=needs, causes=outcome.causes)
     judgement = msgspec.structs.replace(working.judgement, outcome=compacted)
     return msgspec.structs.replace(working, judgement=judgement)
 
 
-def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Finding]:
+def _class_findings(facts: _RequestFacts, index: int, group: PartitionGroup) -> list[Finding]:
     """Refuse unless the asset's writer makes it, each partition and column once, within the bounds of its credential.
 
     Also refuse a crossing (another coalition's input) that understates its voucher or names another member's asset.
@@ -549,7 +558,7 @@ def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Fin
     return findings
 
 
-def _read_inputs(facts: _CaseFacts, group: ItemClass) -> tuple[list[Input], list[Finding]]:
+def _read_inputs(facts: _RequestFacts, group: PartitionGroup) -> tuple[list[VerifiedInput], list[Finding]]:
     """The usable inputs of a class, and the findings about all its inputs.
 
     One judgement covers all items of a class. So if one item has inputs of its own, every item must have some, with
@@ -570,12 +579,12 @@ def _read_inputs(facts: _CaseFacts, group: ItemClass) -> tuple[list[Input], list
     return inputs, findings
 
 
-def _input_states(facts: _CaseFacts, input_ids: Iterable[bytes]) -> frozenset[bytes]:
+def _input_states(facts: _RequestFacts, input_ids: Iterable[bytes]) -> frozenset[bytes]:
     readings = (_read_input_cached(facts, input_id) for input_id in input_ids)
     return frozenset(reading.state for reading in readings if reading.usable is not None)
 
 
-def _read_input_cached(facts: _CaseFacts, version_id: bytes) -> _InputReading:
+def _read_input_cached(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
     """Read an input, and cache the result: checking its certificate takes up to a millisecond."""
     reading = facts.inputs_read.get(version_id)
     if reading is None:
@@ -583,23 +592,27 @@ def _read_input_cached(facts: _CaseFacts, version_id: bytes) -> _InputReading:
     return reading
 
 
-def _check_input(facts: _CaseFacts, version_id: bytes) -> _InputReading:
+def _check_input(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
     """Check one input. It is unusable if an adverse record strikes it, or if its own records do not check."""
     adverse, governance = facts.adverse, facts.case.governance
     if version_id in adverse.struck:
         names = version_named(facts.case.relied.get(version_id))
-        return _InputReading(None, b"", (refuse("input_struck", reason=adverse.struck[version_id], **names),))
+        return _InputCheckResult(
+            None, b"", (refuse("input_struck", reason=adverse.struck[version_id], **names),)
+        )
     source = read_input(version_id, facts.certificates, governance.epochs, governance.edition)
     if isinstance(source, Finding):
-        return _InputReading(None, b"", (source,))
+        return _InputCheckResult(None, b"", (source,))
     version = source.actuation
     is_marked = not adverse.marked.isdisjoint((version.id, version.body.intent))
     source = replace(source, marked=is_marked)
     findings = (*_unbound_content_findings(facts.case, version), *adverse.against.get(version_id, ()))
-    return _InputReading(source, encode(source.state), findings)
+    return _InputCheckResult(source, encode(source.state), findings)
 
 
-def _unbound_content_findings(case: Case, version: VerifiedRecord[Actuation]) -> Iterator[Finding]:
+def _unbound_content_findings(
+    case: EvaluationContext, version: VerifiedRecord[MaterializationRecord]
+) -> Iterator[Finding]:
     """Refuse an input whose content no digest binds, unless policy lets this member read it.
 
     The strictest rule for the asset holds. Without a rule, only the writer may read such a version.
@@ -614,7 +627,7 @@ def _unbound_content_findings(case: Case, version: VerifiedRecord[Actuation]) ->
         yield refuse("content_unbound", asset=version.body.asset)
 
 
-def _weight(facts: _CaseFacts, inputs: list[Input]) -> tuple[int, tuple[Support, ...]]:
+def _weight(facts: _RequestFacts, inputs: list[VerifiedInput]) -> tuple[int, tuple[WeightContribution, ...]]:
     """How well authority, evidence and other members back the intent (its weight), and each contribution.
 
     The heaviest authority class, a continued credential, the tier and each other member with a passed check on the
@@ -644,7 +657,7 @@ def _weight(facts: _CaseFacts, inputs: list[Input]) -> tuple[int, tuple[Support,
     )
 
 
-def _input_checks(facts: _CaseFacts, inputs: list[Input]) -> frozenset[str]:
+def _input_checks(facts: _RequestFacts, inputs: list[VerifiedInput]) -> frozenset[str]:
     """The checks that the inputs passed. Only authors that could also report a failure count."""
     governance, t = facts.case.governance, facts.case.ask.body.t
     speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, facts.relied)
@@ -662,7 +675,7 @@ def _is_in_force(record: AnyRecord, epoch: EpochState, t: int) -> bool:
     )
 
 
-def _weight_findings(facts: _CaseFacts, weight: int) -> list[Finding]:
+def _weight_findings(facts: _RequestFacts, weight: int) -> list[Finding]:
     if facts.case.granted.weight:
         return []
     weight_min = max((bundle.policy.weight_min for bundle in facts.case.governance.bundles), default=0)
@@ -673,7 +686,7 @@ def _weight_findings(facts: _CaseFacts, weight: int) -> list[Finding]:
 
 
 def _state(
-    facts: _CaseFacts, request: BundleRequest, owners: tuple[str, ...], weight: int
+    facts: _RequestFacts, request: PartitionGroupFacts, owners: tuple[str, ...], weight: int
 ) -> GovernanceState:
     """The output's state. It inherits its inputs' restrictions, from the third edition on without replacements."""
     intent = facts.case.intent

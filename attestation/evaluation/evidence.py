@@ -23,7 +23,7 @@ from comity.attestation.evidence.verdict import (
     TIER_MAX,
     Check,
     CheckLine,
-    Verdict,
+    EvidenceVerdict,
     VerifierContext,
     firmware_lines,
     platform_of,
@@ -35,7 +35,7 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.evidence import (
     QUOTED_BYTES_MAX,
     Hardware,
-    Quoted,
+    HardwareEvidence,
     binding_of,
     tpm_digest,
 )
@@ -77,7 +77,7 @@ class EvidenceResult:
 
 
 @dataclass(frozen=True, slots=True)
-class _AskRecords:
+class _AppraisalContext:
     """The records that an ask relies on, and the epoch and time at which they have to count."""
 
     relied: Mapping[bytes, AnyRecord]
@@ -131,7 +131,7 @@ def appraise(
     Software alone reaches tier 1, or 0 if the epoch has publishers and none recognises the code. From the third edition
     on, the first device's evidence can reach more. The highest tier wins, and then fresh evidence.
     """
-    held, results = _AskRecords(relied, epoch, t, intent.member, edition), list[EvidenceResult]()
+    held, results = _AppraisalContext(relied, epoch, t, intent.member, edition), list[EvidenceResult]()
     is_third = edition >= Edition.THIRD
     # One device for each ask: its signatures take milliseconds to check.
     devices_left = int(is_third)
@@ -148,7 +148,7 @@ def appraise(
         if body.type == "software":
             lines = (
                 *appraisal.lines,
-                *_image_lines(context, Verdict(), ()),
+                *_image_lines(context, EvidenceVerdict(), ()),
                 _NO_DEVICE if is_third else _TOO_EARLY,
             )
             appraisal = replace(appraisal, tier=min(appraisal.tier, 1), lines=lines)
@@ -174,7 +174,7 @@ def names_software(values: ReferenceValues, context: ContextMeasurement) -> bool
     return context.distributions in values.distributions and context.code in values.code
 
 
-def _appraise_software(context: ContextMeasurement, held: _AskRecords) -> EvidenceResult:
+def _appraise_software(context: ContextMeasurement, held: _AppraisalContext) -> EvidenceResult:
     """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any.
 
     One unexpired record, under a current key of a publisher, must name both code and packages. Else the tier is 0.
@@ -215,19 +215,21 @@ def _record_ids_text(references: Sequence[AnyRecord]) -> str:
 
 
 @lru_cache(maxsize=16)
-def _device_verdict(kind: Hardware, blob: bytes, context: VerifierContext) -> tuple[Quoted, Verdict]:
+def _device_verdict(
+    kind: Hardware, blob: bytes, context: VerifierContext
+) -> tuple[HardwareEvidence, EvidenceVerdict]:
     """The verdict on the bytes of a device. It is kept, because one ask may be judged hundreds of times."""
     try:
-        quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
+        quoted = decode(blob, HardwareEvidence, QUOTED_BYTES_MAX)
     except DecodeError:
-        return Quoted(b""), Verdict(
+        return HardwareEvidence(b""), EvidenceVerdict(
             [CheckLine("form", 0, "The evidence is not in Comity's evidence format.")]
         )
     return quoted, verify(kind, quoted, context)
 
 
 def _with_device(
-    software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _AskRecords
+    software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _AppraisalContext
 ) -> EvidenceResult:
     """Add the checks of a device. The lowest tier counts; if several publishers name the platform, the mildest does.
 
@@ -272,7 +274,7 @@ def _with_device(
 
 
 def _image_lines(
-    context: ContextMeasurement, verdict: Verdict, wanted: Sequence[bytes]
+    context: ContextMeasurement, verdict: EvidenceVerdict, wanted: Sequence[bytes]
 ) -> Iterator[CheckLine]:
     """An image counts only if a register has it. Without `wanted`, no tier depends on it."""
     otherwise = 1 if wanted else TIER_MAX
@@ -301,7 +303,7 @@ def _image_lines(
         yield CheckLine("image", TIER_MAX, f"{image} was measured into {register}.")
 
 
-def _register_of(image: bytes, verdict: Verdict) -> str:
+def _register_of(image: bytes, verdict: EvidenceVerdict) -> str:
     """The register that was extended with an image: by an event of a log, or as its only event. Else empty."""
     wide = hashlib.sha384(image).digest()
     alone = (sha256(bytes(len(image)) + image), hashlib.sha384(bytes(len(wide)) + wide).digest())
@@ -310,7 +312,7 @@ def _register_of(image: bytes, verdict: Verdict) -> str:
     )
 
 
-def _enrolment_line(quoted: Quoted, evidence: Attestation, held: _AskRecords) -> CheckLine:
+def _enrolment_line(quoted: HardwareEvidence, evidence: Attestation, held: _AppraisalContext) -> CheckLine:
     """Whether the key of a quote is in the TPM that the certificate is for: that TPM alone unwraps a challenge."""
     named = tpm_digest(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
     opened = {sha256(secret) for secret in quoted.secrets}
@@ -324,7 +326,7 @@ def _enrolment_line(quoted: Quoted, evidence: Attestation, held: _AskRecords) ->
     return CheckLine("enrolment", TIER_MAX if count >= needed else 1, text)
 
 
-def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _AskRecords) -> EvidenceResult:
+def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _AppraisalContext) -> EvidenceResult:
     """Add whether f+1 other members gave challenges in the last minute. That changes no tier."""
     ages = [(record.member, held.t - record.header.at) for record in held.challenges(evidence)]
     count = len({member for member, age in ages if -ASK_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})

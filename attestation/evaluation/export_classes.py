@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 
-from comity.attestation.evaluation.evaluation_context import Case
+from comity.attestation.evaluation.evaluation_context import EvaluationContext
 from comity.attestation.evaluation.inherited_classes import (
     InheritedClasses,
     Label,
@@ -19,40 +19,45 @@ from comity.attestation.evaluation.inherited_classes import (
     listing,
     may_have_given_class,
 )
-from comity.attestation.evaluation.owners import Source, owner_policies
-from comity.attestation.policy.exports import ExportLines, lines_of
-from comity.protocol.bodies.execution import ItemClass
+from comity.attestation.evaluation.owners import SourceVersion, owner_policies
+from comity.attestation.policy.exports import ExportSettings, lines_of
+from comity.protocol.bodies.execution import PartitionGroup
 from comity.protocol.decision_inputs.column_classes import PERSONAL, column_key, exempting_key, folded
 from comity.protocol.serialization.verified import AnyRecord
 
 
 def classes_of_output(
-    case: Case, group: ItemClass, sources: Sequence[Source], relied: Mapping[bytes, AnyRecord]
+    case: EvaluationContext,
+    group: PartitionGroup,
+    sources: Sequence[SourceVersion],
+    relied: Mapping[bytes, AnyRecord],
 ) -> InheritedClasses:
     """The classes that `follow` gives to an output, after the lines of its exports."""
     followed = follow(case, group, sources, relied)
     if not case.governance.exports_for(group.asset):
         return followed
-    lines = _Lines(case, group, has_ruling_owner=_has_ruling_owner(case, sources, relied))
+    lines = _ExportSettings(case, group, has_ruling_owner=_has_ruling_owner(case, sources, relied))
     return lines.on_declared(followed) if group.columns else lines.on_undeclared(followed)
 
 
-def _has_ruling_owner(case: Case, sources: Sequence[Source], relied: Mapping[bytes, AnyRecord]) -> bool:
+def _has_ruling_owner(
+    case: EvaluationContext, sources: Sequence[SourceVersion], relied: Mapping[bytes, AnyRecord]
+) -> bool:
     others = {owner for source in sources for owner in source.state.owners} - {case.intent.member}
     policies = owner_policies(relied, case.governance.epoch) if others else {}
     return any(policy.body.rules for owner, policy in policies.items() if owner in others)
 
 
-class _Lines:
+class _ExportSettings:
     """The lines that all policies have for one output."""
 
-    def __init__(self, case: Case, group: ItemClass, *, has_ruling_owner: bool) -> None:
+    def __init__(self, case: EvaluationContext, group: PartitionGroup, *, has_ruling_owner: bool) -> None:
         self._governance, self._group, self._has_ruling_owner = case.governance, group, has_ruling_owner
         self._exports = [bundle.export_for(group.asset) for bundle in case.governance.bundles]
         self._all = [lines_of(export) for export in self._exports if export is not None]
         self._copies = [note for note in group.column_notes if note.copy_of]
 
-    def _agree(self, label: Label, has_line: Callable[[ExportLines], bool]) -> bool:
+    def _agree(self, label: Label, has_line: Callable[[ExportSettings], bool]) -> bool:
         """Whether some policy has a line, as does each policy that may have given a class."""
         if self._has_ruling_owner:
             return False

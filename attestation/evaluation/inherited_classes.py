@@ -20,16 +20,16 @@ from typing import Final, TypeAlias
 from comity.attestation.authority.findings import Finding, refuse
 from comity.attestation.evaluation.claims import permitted_classes
 from comity.attestation.evaluation.crossing import CrossingSource
-from comity.attestation.evaluation.evaluation_context import Case, CompiledPolicy, Governance
-from comity.attestation.evaluation.lineage import Input, Parent
-from comity.attestation.evaluation.owners import Source, transitions_for
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy, EvaluationContext, Governance
+from comity.attestation.evaluation.lineage import ParentOutput, VerifiedInput
+from comity.attestation.evaluation.owners import SourceVersion, transitions_for
 from comity.attestation.policy.engine import ColumnFacts
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Outcome, indices_of
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,
-    ClassedColumns,
+    ClassifiedColumns,
     classes_withheld,
     column_key,
     exempting_key,
@@ -79,7 +79,10 @@ class InheritedClasses:
 
 
 def follow(
-    case: Case, group: ItemClass, sources: Sequence[Source], relied: Mapping[bytes, AnyRecord]
+    case: EvaluationContext,
+    group: PartitionGroup,
+    sources: Sequence[SourceVersion],
+    relied: Mapping[bytes, AnyRecord],
 ) -> InheritedClasses:
     """The classes that follow into an output, and those that its own definition adds. None before the third edition.
 
@@ -137,7 +140,7 @@ def _inheriting_keys(governance: Governance, name: str) -> frozenset[bytes]:
 
 def _declared_labels(
     governance: Governance,
-    group: ItemClass,
+    group: PartitionGroup,
     carried: ColumnsByLabel,
     made_from: Mapping[bytes, set[bytes]],
     stated: ColumnsByLabel,
@@ -210,7 +213,7 @@ def plain_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
 
 def inherited(
     governance: Governance,
-    sources: Iterable[Source],
+    sources: Iterable[SourceVersion],
     relied: Mapping[bytes, AnyRecord],
     own: Mapping[Label, set[bytes]] | None = None,
 ) -> ColumnsByLabel:
@@ -227,14 +230,14 @@ def inherited(
     seen: set[object] = set()
     is_fifth = governance.edition >= Edition.FIFTH
     for source in sources:
-        version = source.actuation.body if isinstance(source, Input) else None
+        version = source.actuation.body if isinstance(source, VerifiedInput) else None
         work = version and (version.permit, version.asset, version.content.columns)
         kind = (source.state.column_classes, work)
         if kind in seen and version is not None:
             continue
         seen.add(kind)
         classed = unpacked(governance, source.state.column_classes)
-        if isinstance(source, Parent):
+        if isinstance(source, ParentOutput):
             gone = classes_withheld(source.outcome.obligations)
             classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
         elif isinstance(source, CrossingSource):
@@ -285,7 +288,7 @@ def _columns_matching_naming(
     }
 
 
-def _permitted_columns(version: Actuation, relied: Mapping[bytes, AnyRecord]) -> set[str]:
+def _permitted_columns(version: MaterializationRecord, relied: Mapping[bytes, AnyRecord]) -> set[str]:
     """The declared columns of a version's asset that its permit allows. Empty if some of the versions declare none."""
     intent, permit = relied[version.intent].as_a(Intent).body, relied[version.permit].as_a(Permit).body
     of_asset = [
@@ -348,7 +351,7 @@ def classes_given(governance: Governance, asset: str) -> ColumnsByLabel:
     return classed
 
 
-def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> ColumnsByLabel:
+def unpacked(governance: Governance, entries: Iterable[ClassifiedColumns]) -> ColumnsByLabel:
     """The classes of a state. If the policies no longer have a listing that it names, every column has that class."""
     classed: ColumnsByLabel = defaultdict(set)
     for entry in entries:
@@ -362,7 +365,7 @@ def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> Colum
 
 def labels_of(
     governance: Governance,
-    entries: Iterable[ClassedColumns],
+    entries: Iterable[ClassifiedColumns],
     columns: Iterable[str],
     asset: str = "",
     *,
@@ -388,8 +391,8 @@ def labels_of(
 
 
 def _classes_after(
-    case: Case, group: ItemClass, followed: InheritedClasses, outcome: Outcome
-) -> tuple[ClassedColumns, ...]:
+    case: EvaluationContext, group: PartitionGroup, followed: InheritedClasses, outcome: Outcome
+) -> tuple[ClassifiedColumns, ...]:
     """The classes of an output's columns, for its state. Withheld declared ones have only `stopping` ones."""
     governance = case.governance
     kept = [group.columns[i] for i in indices_of(outcome.extent.columns)]
@@ -407,7 +410,7 @@ def _classes_after(
 
 def packed(
     governance: Governance, classed: Mapping[Label, set[bytes]], share: int = COLUMN_CLASSES_BYTES_MAX
-) -> tuple[ClassedColumns, ...]:
+) -> tuple[ClassifiedColumns, ...]:
     """Classes in the form of a state. If they need too much room, they become less exact, and no column loses a class.
 
     Beyond `share` bytes, origins are left out. The entries are still too many if a state cannot hold all classes.
@@ -450,11 +453,11 @@ def _one_label_per_class(
 
 def _entries(
     classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]
-) -> tuple[ClassedColumns, ...]:
+) -> tuple[ClassifiedColumns, ...]:
     return tuple(
-        ClassedColumns(name, origin or None, every=True)
+        ClassifiedColumns(name, origin or None, every=True)
         if EVERY in keys
-        else ClassedColumns(name, origin or None, _joined(keys), listed.get((name, origin)))
+        else ClassifiedColumns(name, origin or None, _joined(keys), listed.get((name, origin)))
         for (name, origin), keys in sorted(classed.items())
     )
 
@@ -463,13 +466,13 @@ def _joined(keys: Iterable[bytes]) -> bytes:
     return b"".join(sorted(keys))
 
 
-def _fits(entries: Sequence[ClassedColumns], room: int = COLUMN_CLASSES_BYTES_MAX) -> bool:
+def _fits(entries: Sequence[ClassifiedColumns], room: int = COLUMN_CLASSES_BYTES_MAX) -> bool:
     return len(entries) <= TERMS_MAX and sum(len(encode(entry)) for entry in entries) <= room
 
 
 def classes_to_record(
-    case: Case, group: ItemClass, followed: InheritedClasses, outcome: Outcome
-) -> tuple[tuple[ClassedColumns, ...], Finding | None]:
+    case: EvaluationContext, group: PartitionGroup, followed: InheritedClasses, outcome: Outcome
+) -> tuple[tuple[ClassifiedColumns, ...], Finding | None]:
     """The classes for the state of an output, and a refusal if a state cannot hold what the outcome needs."""
     if case.governance.edition < Edition.THIRD:
         return (), None

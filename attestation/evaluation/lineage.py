@@ -13,16 +13,23 @@ from typing import TypeAlias
 
 import msgspec
 
-from comity.attestation.authority.credentials import ReliedRecords
+from comity.attestation.authority.credentials import DependencyRecords
 from comity.attestation.authority.epochs import EpochState, successor_of
 from comity.attestation.authority.findings import Finding, defer, refuse, short, version_named
 from comity.attestation.authority.signing import ED25519, verify_signature
-from comity.attestation.evaluation.claims import PermittedItem, item_filled
+from comity.attestation.evaluation.claims import PermittedPartition, item_filled
 from comity.attestation.evaluation.owners import (
-    Source,
+    SourceVersion,
 )
 from comity.attestation.evaluation.tally import is_superseded, permit_problem
-from comity.protocol.bodies.execution import Actuation, Claim, Intent, ItemClass, Permit, Start
+from comity.protocol.bodies.execution import (
+    Claim,
+    Intent,
+    MaterializationRecord,
+    PartitionGroup,
+    Permit,
+    Start,
+)
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.bodies.outcome import Need, Obligation, Outcome, union
 from comity.protocol.decision_inputs.editions import BOUNDS, Edition
@@ -33,13 +40,13 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
 
 Epochs: TypeAlias = Mapping[bytes, EpochState]
-CertificateProblem: TypeAlias = Callable[
-    [VerifiedRecord[Permit], VerifiedRecord[Intent], ReliedRecords, EpochState], Finding | None
+PermitChecker: TypeAlias = Callable[
+    [VerifiedRecord[Permit], VerifiedRecord[Intent], DependencyRecords, EpochState], Finding | None
 ]
 
 
 @dataclass(frozen=True, slots=True)
-class Parent:
+class ParentOutput:
     """A version that the same work makes first, under the same permit, if `outcome` allows it."""
 
     asset: str
@@ -49,10 +56,10 @@ class Parent:
 
 
 @dataclass(frozen=True, slots=True)
-class Input:
+class VerifiedInput:
     """An input whose actuation and certificate check."""
 
-    actuation: VerifiedRecord[Actuation]
+    actuation: VerifiedRecord[MaterializationRecord]
     state: GovernanceState
     marked: bool = False
     """An authority under which the input was made was taken back later, or one of its own inputs was found wrong."""
@@ -62,10 +69,10 @@ class Input:
         return self.actuation.body.asset
 
 
-class Certificates:
+class PermitCheckCache:
     """Checks permits against a fixed set of records, each permit once: it may cover thousands of versions."""
 
-    def __init__(self, held: ReliedRecords) -> None:
+    def __init__(self, held: DependencyRecords) -> None:
         self.held = held
         self._found: dict[tuple[bytes, bytes], Finding | None] = {}
 
@@ -86,8 +93,8 @@ class Certificates:
 
 
 def read_input(
-    actuation_id: bytes, certificates: Certificates, epochs: Epochs, edition: Edition
-) -> Input | Finding:
+    actuation_id: bytes, certificates: PermitCheckCache, epochs: Epochs, edition: Edition
+) -> VerifiedInput | Finding:
     """Check one input through the records that an ask relies on.
 
     If a record is missing, the input is deferred, and the finding names the record. If the input contradicts its own
@@ -99,7 +106,7 @@ def read_input(
     if actuation is None:
         return defer("lineage_missing", Need(code="record", parameters={"id": short(actuation_id)}))
     state = actuation.header.governance
-    if not is_a(actuation, Actuation) or state is None or actuation.header.outcome != "promoted":
+    if not is_a(actuation, MaterializationRecord) or state is None or actuation.header.outcome != "promoted":
         return refuse("input_not_promoted", id=short(actuation_id), **version_named(actuation))
     body = actuation.body
     for wanted in (body.permit, body.intent, body.start):
@@ -108,7 +115,10 @@ def read_input(
             return defer("lineage_missing", need, **version_named(actuation))
 
     def usable(
-        permit: VerifiedRecord[Permit], intent: VerifiedRecord[Intent], held: ReliedRecords, epoch: EpochState
+        permit: VerifiedRecord[Permit],
+        intent: VerifiedRecord[Intent],
+        held: DependencyRecords,
+        epoch: EpochState,
     ) -> Finding | None:
         problem = certificates.problem(permit, intent, held, epoch)
         late_s = BOUNDS[edition].late_s
@@ -117,16 +127,16 @@ def read_input(
         return problem
 
     problem = actuation_problem(actuation, relied[body.permit], relied[body.intent], relied, epochs, usable)
-    return problem or Input(actuation, state)
+    return problem or VerifiedInput(actuation, state)
 
 
 def actuation_problem(
-    actuation: VerifiedRecord[Actuation],
+    actuation: VerifiedRecord[MaterializationRecord],
     permit: AnyRecord,
     intent: AnyRecord,
     held: Mapping[bytes, AnyRecord],
     epochs: Epochs,
-    certificate_problem: CertificateProblem = permit_problem,
+    certificate_problem: PermitChecker = permit_problem,
 ) -> Finding | None:
     """Why an actuation is not what a sound permit allowed, or None.
 
@@ -156,7 +166,10 @@ def actuation_problem(
 
 
 def _start_problem(
-    actuation: VerifiedRecord[Actuation], permit: VerifiedRecord[Permit], intent: Intent, held: ReliedRecords
+    actuation: VerifiedRecord[MaterializationRecord],
+    permit: VerifiedRecord[Permit],
+    intent: Intent,
+    held: DependencyRecords,
 ) -> Finding | None:
     """Why an actuation's start does not carry it, or None: same work, under the permit, before its end."""
     body = actuation.body
@@ -177,17 +190,22 @@ def _start_problem(
 
 
 def _is_of_parent(
-    version: AnyRecord | None, child: VerifiedRecord[Actuation], intent: Intent, group: ItemClass
+    version: AnyRecord | None,
+    child: VerifiedRecord[MaterializationRecord],
+    intent: Intent,
+    group: PartitionGroup,
 ) -> bool:
     """Whether a record is a version that the same work made, of an asset that the child's class is made from."""
-    if not is_a(version, Actuation) or version.header.outcome != "promoted":
+    if not is_a(version, MaterializationRecord) or version.header.outcome != "promoted":
         return False
     parents = {intent.classes[i].asset for i in group.parents if i < len(intent.classes)}
     return version.body.permit == child.body.permit and version.body.asset in parents
 
 
 def _content_problem(
-    actuation: VerifiedRecord[Actuation], permitted: PermittedItem, held: Mapping[bytes, AnyRecord]
+    actuation: VerifiedRecord[MaterializationRecord],
+    permitted: PermittedPartition,
+    held: Mapping[bytes, AnyRecord],
 ) -> Finding | None:
     """Why the content, inputs or governance state of an actuation differ from what the claim allows, or None.
 
@@ -211,7 +229,7 @@ def _content_problem(
     return None
 
 
-def lacks_signature(body: Actuation, claim: Claim) -> bool:
+def lacks_signature(body: MaterializationRecord, claim: Claim) -> bool:
     """Whether the voters have attested the key of a context, and that key has not signed the content."""
     if not claim.state.context_key:
         return False
@@ -232,7 +250,7 @@ def with_obligations(state: GovernanceState, obligations: tuple[Obligation, ...]
     )
 
 
-def realm_problem(realm: str, inputs: Iterable[Source]) -> Finding | None:
+def realm_problem(realm: str, inputs: Iterable[SourceVersion]) -> Finding | None:
     """Refuse inputs from another preview: outputs of a preview reach neither production nor another preview."""
     for source in inputs:
         if source.state.realm not in (PRODUCTION, realm):

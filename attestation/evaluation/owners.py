@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
-from comity.attestation.authority.credentials import ReliedRecords
+from comity.attestation.authority.credentials import DependencyRecords
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, defer
 from comity.protocol.bodies.execution import Transition
@@ -16,7 +16,7 @@ from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.verified import VerifiedRecord, only
 
 
-class Source(Protocol):
+class SourceVersion(Protocol):
     """A version that an output is made from."""
 
     @property
@@ -28,7 +28,10 @@ class Source(Protocol):
 
 
 def slope_findings(
-    tier: int, asset: str, inputs: Iterable[Source], transitions: tuple[VerifiedRecord[Transition], ...]
+    tier: int,
+    asset: str,
+    inputs: Iterable[SourceVersion],
+    transitions: tuple[VerifiedRecord[Transition], ...],
 ) -> list[Finding]:
     """Defer an output with a lower trust tier than an input, unless every owner of the input allowed that."""
     findings: list[Finding] = []
@@ -50,7 +53,7 @@ def slope_findings(
 
 
 def transitions_for(
-    asset: str, purpose: str, relied: ReliedRecords, epoch: EpochState, t: int
+    asset: str, purpose: str, relied: DependencyRecords, epoch: EpochState, t: int
 ) -> tuple[VerifiedRecord[Transition], ...]:
     """The transitions named in the ask that hold for one output at t."""
     return tuple(
@@ -64,7 +67,7 @@ def transitions_for(
 
 
 def owners_after(
-    writer: str, inputs: Iterable[Source], transitions: tuple[VerifiedRecord[Transition], ...]
+    writer: str, inputs: Iterable[SourceVersion], transitions: tuple[VerifiedRecord[Transition], ...]
 ) -> tuple[str, ...]:
     """The writer, and the owners of the inputs that have not released their say over this output."""
     released = {record.member for record in transitions if record.body.type == "release"}
@@ -77,7 +80,7 @@ def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
     return any(organization in epoch.members for epoch in epochs)
 
 
-def owner_policies(relied: ReliedRecords, epoch: EpochState) -> dict[str, VerifiedRecord[OwnerPolicy]]:
+def owner_policies(relied: DependencyRecords, epoch: EpochState) -> dict[str, VerifiedRecord[OwnerPolicy]]:
     """The newest owner policy of each member among the records named."""
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
     for record in only(OwnerPolicy, map(relied.get, sorted(relied))):
@@ -102,7 +105,7 @@ def is_live(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -
 
 
 def live_owners(
-    inputs: Iterable[Source], policies: Mapping[str, VerifiedRecord[OwnerPolicy]], t: int
+    inputs: Iterable[SourceVersion], policies: Mapping[str, VerifiedRecord[OwnerPolicy]], t: int
 ) -> tuple[str, ...]:
     """The owners of the inputs whose supporting vote a permit needs."""
     live: set[str] = set()

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from comity.attestation.evaluation.reporting_rights import ReportingRights, may_report
-from comity.protocol.bodies.execution import Actuation, Observation, Verification
+from comity.protocol.bodies.execution import MaterializationRecord, Observation, Verification
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
@@ -22,7 +22,9 @@ _CHECK: Final = re.compile(r"[A-Za-z0-9_]+")
 
 
 def checks_passed(
-    inputs: Sequence[VerifiedRecord[Actuation]], heard: Iterable[AnyRecord], speakers: ReportingRights
+    inputs: Sequence[VerifiedRecord[MaterializationRecord]],
+    heard: Iterable[AnyRecord],
+    speakers: ReportingRights,
 ) -> frozenset[str]:
     """The checks that were passed, each as `<path of the asset>:<name of the check>`.
 

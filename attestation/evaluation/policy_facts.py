@@ -13,10 +13,15 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
-from comity.attestation.authority.credentials import Chain
-from comity.attestation.evaluation.evaluation_context import BundleWorking, Case, CompiledPolicy, Fault
+from comity.attestation.authority.credentials import CredentialChain
+from comity.attestation.evaluation.evaluation_context import (
+    CompiledPolicy,
+    EvaluationContext,
+    EvaluationFault,
+    PolicyTrace,
+)
 from comity.attestation.evaluation.inherited_classes import InheritedClasses
-from comity.attestation.evaluation.owners import Source
+from comity.attestation.evaluation.owners import SourceVersion
 from comity.attestation.evaluation.weighting import ONE
 from comity.attestation.policy.engine import (
     CodeFacts,
@@ -27,7 +32,7 @@ from comity.attestation.policy.engine import (
     evaluate,
 )
 from comity.attestation.policy.rules import compile_rules
-from comity.protocol.bodies.execution import ItemClass
+from comity.protocol.bodies.execution import PartitionGroup
 from comity.protocol.bodies.governance import ColumnClass, OwnerPolicy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError
@@ -38,13 +43,13 @@ COLUMN_FACTS_KEPT_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
-class BundleRequest:
+class PartitionGroupFacts:
     """The input for the bundles: one class of items with all facts that the earlier steps found."""
 
-    case: Case
-    group: ItemClass
-    chain: Chain | None
-    inputs: tuple[Source, ...]
+    case: EvaluationContext
+    group: PartitionGroup
+    chain: CredentialChain | None
+    inputs: tuple[SourceVersion, ...]
     weight: int
     tier: int
     fresh: bool
@@ -62,19 +67,19 @@ class BundleRequest:
         return tuple(sorted(classed or {c for source in self.inputs for c in source.state.data_classes}))
 
 
-def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault:
+def bundle_outcomes(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | EvaluationFault:
     """Evaluate every bundle of the epoch, and the rules of every owner of an input.
 
     Owners' rules see the classes of the first bundle that covers the asset, or else of the first bundle. If any
     evaluation fails, the result is one fault, and the voter abstains.
     """
-    workings: list[BundleWorking] = []
+    workings: list[PolicyTrace] = []
     bundles = request.case.governance.bundles
     for bundle in bundles:
         outcome = evaluate(bundle.rules, policy_request(bundle, request))
         if isinstance(outcome, PolicyFault):
-            return Fault("policy_fault", outcome.code)
-        workings.append(BundleWorking(bundle=bundle.digest, outcome=outcome))
+            return EvaluationFault("policy_fault", outcome.code)
+        workings.append(PolicyTrace(bundle=bundle.digest, outcome=outcome))
     classing = next((b for b in bundles if b.rule_for(request.group.asset) is not None), bundles[0])
     for owner in sorted({o for source in request.inputs for o in source.state.owners}):
         policy = request.policies.get(owner)
@@ -84,12 +89,12 @@ def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault
             rules = compile_rules(policy.body.rules)
         except DecodeError:
             # These rules compiled when the policy was admitted, but an earlier engine did that.
-            return Fault("policy_fault", f"the owner policy of {owner} does not compile")
+            return EvaluationFault("policy_fault", f"the owner policy of {owner} does not compile")
         # No line of an export lifts an owner's rule.
         outcome = evaluate(rules, replace(policy_request(classing, request), export=None))
         if isinstance(outcome, PolicyFault):
-            return Fault("policy_fault", f"{outcome.code} in the owner policy of {owner}")
-        workings.append(BundleWorking(bundle=policy.header.body.digest, outcome=outcome))
+            return EvaluationFault("policy_fault", f"{outcome.code} in the owner policy of {owner}")
+        workings.append(PolicyTrace(bundle=policy.header.body.digest, outcome=outcome))
     return tuple(workings)
 
 
@@ -104,7 +109,7 @@ def _column_facts(
     )
 
 
-def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequest:
+def policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> PolicyRequest:
     """The facts, as one bundle classes them."""
     case, group, chain = request.case, request.group, request.chain
     intent = case.intent

@@ -11,9 +11,16 @@ from dataclasses import dataclass
 
 import msgspec
 
-from comity.attestation.authority.recognized_coalitions import Quorum, quorum_behind
+from comity.attestation.authority.recognized_coalitions import VoucherQuorum, quorum_behind
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.protocol.bodies.execution import Actuation, Ask, Crossing, Intent, ItemClass, Permit
+from comity.protocol.bodies.execution import (
+    Crossing,
+    Intent,
+    MaterializationRecord,
+    PartitionGroup,
+    Permit,
+    VoteRequest,
+)
 from comity.protocol.bodies.governance import Recognition
 from comity.protocol.bodies.outcome import contains
 from comity.protocol.decision_inputs.column_classes import PLAIN
@@ -22,7 +29,7 @@ from comity.protocol.decision_inputs.record_dependencies import relied_on
 from comity.protocol.decision_inputs.vouchers import Voucher, entry_of, stand_in
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
 
-Key = tuple[str, bytes, bytes]
+VoucherKey = tuple[str, bytes, bytes]
 """A carrier, the coalition that it carries from, and an entry."""
 
 
@@ -32,9 +39,9 @@ class AcceptedVoucher:
 
     record: VerifiedRecord[Voucher]
     recognition: Recognition
-    quorum: Quorum
+    quorum: VoucherQuorum
 
-    def covered(self) -> Iterator[Key]:
+    def covered(self) -> Iterator[VoucherKey]:
         statement = self.record.body.statement
         return ((statement.carrier, statement.coalition, entry) for entry in statement.entries)
 
@@ -55,14 +62,14 @@ def accept_voucher(
 
 def vouchers_among(
     records: Mapping[bytes, AnyRecord], governance: Governance, t: int
-) -> dict[Key, AcceptedVoucher]:
+) -> dict[VoucherKey, AcceptedVoucher]:
     """The vouchers among some records that count at t, by the crossings that they cover."""
     named = sorted(only(Voucher, records.values()), key=lambda voucher: (voucher.body.not_after, voucher.id))
     vouchers = (accept_voucher(record, governance, records.get, t) for record in named)
     return {key: voucher for voucher in vouchers if voucher is not None for key in voucher.covered()}
 
 
-def key_of(intent: VerifiedRecord[Intent], group: ItemClass, crossing: Crossing) -> Key | None:
+def key_of(intent: VerifiedRecord[Intent], group: PartitionGroup, crossing: Crossing) -> VoucherKey | None:
     """The key of the voucher that a crossing needs; None if it names no coalition."""
     if crossing.vouched is None:
         return None
@@ -70,12 +77,12 @@ def key_of(intent: VerifiedRecord[Intent], group: ItemClass, crossing: Crossing)
     return intent.member, crossing.vouched.coalition, entry
 
 
-def keys_in(intent: VerifiedRecord[Intent], groups: Iterable[ItemClass]) -> set[Key]:
+def keys_in(intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]) -> set[VoucherKey]:
     """The keys of the vouchers that the crossings of some classes need."""
     return {key for group in groups for source in group.crossings if (key := key_of(intent, group, source))}
 
 
-def classes_behind(intent: Intent, asset: str) -> list[ItemClass]:
+def classes_behind(intent: Intent, asset: str) -> list[PartitionGroup]:
     """The classes of an asset in an intent, and the classes that the same work makes them from."""
     wanted = {index for index, group in enumerate(intent.classes) if group.asset == asset}
     for index in reversed(range(max(wanted, default=0) + 1)):
@@ -84,13 +91,17 @@ def classes_behind(intent: Intent, asset: str) -> list[ItemClass]:
 
 
 def crossings_behind(
-    intent: VerifiedRecord[Intent], groups: Sequence[ItemClass], find: Callable[[bytes], AnyRecord | None]
-) -> Iterator[tuple[str, bytes, Key]]:
+    intent: VerifiedRecord[Intent],
+    groups: Sequence[PartitionGroup],
+    find: Callable[[bytes], AnyRecord | None],
+) -> Iterator[tuple[str, bytes, VoucherKey]]:
     """The crossings that need a voucher for some classes: their own, and those of their inputs.
 
     Each comes with the asset that it has crossed into, and its origin.
     """
-    inputs = only(Actuation, map(find, sorted({i for group in groups for i in group.all_inputs()})))
+    inputs = only(
+        MaterializationRecord, map(find, sorted({i for group in groups for i in group.all_inputs()}))
+    )
     vouched = {
         (version.body.intent, version.body.asset)
         for version in inputs
@@ -117,7 +128,7 @@ class VouchedOrigins:
 
 def vouchings(
     permit: Permit,
-    groups: Sequence[ItemClass],
+    groups: Sequence[PartitionGroup],
     find: Callable[[bytes], AnyRecord | None],
     governance: Governance,
 ) -> list[VouchedOrigins]:
@@ -127,7 +138,7 @@ def vouchings(
     signed it. The crossings behind vouched inputs are included. Revocations are not looked at.
     """
     ask, intent = find(permit.ask), find(permit.intent)
-    if not governance.recognitions(permit.t) or not is_a(ask, Ask) or not is_a(intent, Intent):
+    if not governance.recognitions(permit.t) or not is_a(ask, VoteRequest) or not is_a(intent, Intent):
         return []
     relied, _ = relied_on(ask.body, intent, find)
     held = vouchers_among(relied, governance, permit.t)

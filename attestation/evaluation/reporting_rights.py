@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from comity.attestation.authority.credentials import read_chain
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.limits import CHAIN_MAX
@@ -91,7 +91,7 @@ def may_report(record: AnyRecord, target: AnyRecord, speakers: ReportingRights) 
     """
     entitled = {target.member} | speakers.observers
     state = target.header.governance
-    if isinstance(target.body, Actuation) and state is not None:
+    if isinstance(target.body, MaterializationRecord) and state is not None:
         entitled |= set(state.owners)
     if record.member not in entitled:
         return False
@@ -120,6 +120,6 @@ def _is_within_credential(record: AnyRecord, target: AnyRecord, speakers: Report
 
 def _assets_of(target: AnyRecord) -> tuple[str, ...]:
     """The assets that a record is about: the asset of an actuation, or all assets that an intent would make."""
-    if isinstance(target.body, Actuation):
+    if isinstance(target.body, MaterializationRecord):
         return (target.body.asset,)
     return tuple(group.asset for group in target.body.classes) if isinstance(target.body, Intent) else ()

@@ -12,11 +12,16 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from comity.attestation.authority.credentials import Chain, ReliedRecords, bound_problem, read_chain
+from comity.attestation.authority.credentials import (
+    CredentialChain,
+    DependencyRecords,
+    bound_problem,
+    read_chain,
+)
 from comity.attestation.evaluation.approvals import OWN_INTENT
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.policy.engine import CodeFacts
-from comity.protocol.bodies.execution import Intent, ItemClass, Observation
+from comity.protocol.bodies.execution import Intent, Observation, PartitionGroup
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, OUTCOMES, authors_of, covers, names_of
 from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
@@ -32,7 +37,7 @@ class SignedStatement:
     """A statement about code that is in force, and the sound chain of its signer."""
 
     record: VerifiedRecord[Observation]
-    chain: Chain
+    chain: CredentialChain
 
     @property
     def is_authorship(self) -> bool:
@@ -44,7 +49,7 @@ class SignedStatement:
 
 
 @dataclass(frozen=True, slots=True)
-class CountedStatements:
+class ValidCodeStatements:
     """The statements that count for the code of one asset. A review that is not by a person is the word of CI."""
 
     writer: str
@@ -65,7 +70,7 @@ class CountedStatements:
         )
 
 
-def is_person(chain: Chain) -> bool:
+def is_person(chain: CredentialChain) -> bool:
     """Whether all links of a chain are persons. An agent that may delegate could otherwise call a key a person."""
     return all(link.body.subject_kind == "person" for link in chain.links)
 
@@ -82,20 +87,23 @@ def is_statement(record: AnyRecord, t: int) -> bool:
     )
 
 
-def statements(relied: ReliedRecords, governance: Governance, t: int) -> list[SignedStatement]:
+def statements(relied: DependencyRecords, governance: Governance, t: int) -> list[SignedStatement]:
     """The statements among some records that are in force at t, in the order of their ids."""
     signed: list[SignedStatement] = []
     for record in only(Observation, map(relied.get, sorted(relied))):
         if record.authority is not None and is_statement(record, t):
             chain = read_chain(record.authority, relied, governance.epoch, governance.taxonomy, t)
-            if isinstance(chain, Chain):
+            if isinstance(chain, CredentialChain):
                 signed.append(SignedStatement(record, chain))
     return signed
 
 
 def count_statements(
-    signed: Iterable[SignedStatement], intent: VerifiedRecord[Intent], group: ItemClass, requester: Chain
-) -> CountedStatements:
+    signed: Iterable[SignedStatement],
+    intent: VerifiedRecord[Intent],
+    group: PartitionGroup,
+    requester: CredentialChain,
+) -> ValidCodeStatements:
     """The statements that count for one class of an intent. The caller checks that evidence has its source.
 
     A review does not count if its signer's chain has an agent, or shares a subject or key with the requester's or an
@@ -116,12 +124,14 @@ def count_statements(
         and review_problem(statement.chain, about, requester) is None
         and any(bound_problem(statement.chain, "approve", name, realm, purpose) is None for name in names)
     )
-    return CountedStatements(
+    return ValidCodeStatements(
         intent.member, tuple(statement for statement in about if statement.is_authorship), tuple(reviews)
     )
 
 
-def review_problem(reviewer: Chain, about: Sequence[SignedStatement], requester: Chain | None) -> str | None:
+def review_problem(
+    reviewer: CredentialChain, about: Sequence[SignedStatement], requester: CredentialChain | None
+) -> str | None:
     """The reason why a holder cannot review some code, whatever its credential allows; None if it can.
 
     Args:

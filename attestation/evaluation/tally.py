@@ -18,13 +18,13 @@ from typing import NamedTuple, TypeAlias
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, refuse, short
-from comity.protocol.bodies.execution import Ask, Claim, Intent, Permit, Refusal, Vote
+from comity.protocol.bodies.execution import Claim, Intent, Permit, Refusal, Vote, VoteRequest
 from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
-    Mode,
     Need,
     Obligation,
+    OutcomeKind,
     execute,
     full_extent,
     meet,
@@ -41,7 +41,7 @@ VoteRecord: TypeAlias = VerifiedRecord[Vote]
 
 
 @dataclass(frozen=True, slots=True)
-class PermittedByQuorum:
+class PermitTally:
     """A claim and the votes that carry it."""
 
     claims: tuple[Claim, ...]
@@ -50,7 +50,7 @@ class PermittedByQuorum:
 
 
 @dataclass(frozen=True, slots=True)
-class RefusedByQuorum:
+class RefusalTally:
     """A quorum of votes, each of which refuses every class."""
 
     votes: tuple[VoteRecord, ...]
@@ -58,7 +58,7 @@ class RefusedByQuorum:
 
 
 @dataclass(frozen=True, slots=True)
-class Undecided:
+class UndecidedTally:
     """Neither a permit nor a refusal: the causes that the votes in hand state, and the needs that would help."""
 
     votes: tuple[VoteRecord, ...]
@@ -66,10 +66,10 @@ class Undecided:
     needs: tuple[Need, ...]
 
 
-Tally: TypeAlias = PermittedByQuorum | RefusedByQuorum | Undecided
+Tally: TypeAlias = PermitTally | RefusalTally | UndecidedTally
 
 
-class _Rank(NamedTuple):
+class _PermitRank(NamedTuple):
     """How much a permit allows. Ranks compare field by field, and the greater rank is the better one."""
 
     items: int
@@ -92,7 +92,10 @@ def full_extents(intent: Intent) -> tuple[Extent, ...]:
 
 
 def countable(
-    votes: Sequence[VoteRecord], ask: VerifiedRecord[Ask], intent: VerifiedRecord[Intent], epoch: EpochState
+    votes: Sequence[VoteRecord],
+    ask: VerifiedRecord[VoteRequest],
+    intent: VerifiedRecord[Intent],
+    epoch: EpochState,
 ) -> tuple[VoteRecord, ...]:
     """The votes that may count for an ask: one per organization and per key, well-formed, in force at t.
 
@@ -152,7 +155,7 @@ def _epoch_problem(vote: VoteRecord, epoch: EpochState) -> Finding | None:
 
 def tally(
     votes: Sequence[VoteRecord],
-    ask: VerifiedRecord[Ask],
+    ask: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
     discounted: frozenset[str] = frozenset(),
@@ -171,15 +174,15 @@ def tally(
     refusing = [vote for vote in counted if _refuses_every_class(vote)]
     if len(refusing) >= epoch.quorum:
         causes = union(*(judgement.outcome.causes for vote in refusing for judgement in vote.body.judgements))
-        return RefusedByQuorum(tuple(refusing), causes)
+        return RefusalTally(tuple(refusing), causes)
     best = _best_claim(counted, intent.body, epoch.quorum, discounted=discounted)
     if best is not None:
         return best
-    return Undecided(counted, *_causes_and_needs(counted, epoch, discounted))
+    return UndecidedTally(counted, *_causes_and_needs(counted, epoch, discounted))
 
 
 def _refuses_every_class(vote: VoteRecord) -> bool:
-    return all(judgement.outcome.mode is Mode.REFUSE for judgement in vote.body.judgements)
+    return all(judgement.outcome.mode is OutcomeKind.REFUSE for judgement in vote.body.judgements)
 
 
 def refused_classes(votes: Iterable[VoteRecord]) -> frozenset[int]:
@@ -188,18 +191,18 @@ def refused_classes(votes: Iterable[VoteRecord]) -> frozenset[int]:
         index
         for vote in votes
         for index, judgement in enumerate(vote.body.judgements)
-        if judgement.outcome.mode is Mode.REFUSE
+        if judgement.outcome.mode is OutcomeKind.REFUSE
     )
 
 
 def left_to_wait_for(
-    permitted: PermittedByQuorum,
+    permitted: PermitTally,
     votes: Sequence[VoteRecord],
-    ask: VerifiedRecord[Ask],
+    ask: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
     discounted: frozenset[str] = frozenset(),
-) -> Undecided | None:
+) -> UndecidedTally | None:
     """The causes and needs to wait for, if outputs must be made together and a permit leaves out some classes of them.
 
     None if the permit covers all classes, or if one of its votes refuses a class that is left out.
@@ -208,13 +211,13 @@ def left_to_wait_for(
     if not left_out or left_out & refused_classes(permitted.votes):
         return None
     counted = countable(votes, ask, intent, epoch)
-    return Undecided(counted, *_causes_and_needs(counted, epoch, discounted))
+    return UndecidedTally(counted, *_causes_and_needs(counted, epoch, discounted))
 
 
 def could_be_more(
-    permitted: PermittedByQuorum,
+    permitted: PermitTally,
     votes: Sequence[VoteRecord],
-    ask: VerifiedRecord[Ask],
+    ask: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
     silent: frozenset[str],
@@ -260,7 +263,7 @@ def _best_claim(
     quorum: int,
     silent: frozenset[str] = frozenset(),
     discounted: frozenset[str] = frozenset(),
-) -> PermittedByQuorum | None:
+) -> PermitTally | None:
     """The widest claim that some quorum supports, or None: by items, mode, columns, fewest obligations, latest end.
 
     A class is claimed only if all supporters permit it with the same state, and include the owners who must consent.
@@ -279,8 +282,8 @@ def _best_claim(
     # Equal votes are tried together, as a bloc: honest voters mostly agree, and each liar adds one bloc.
     largest_first = sorted(alike, key=lambda judgements: (-len(alike[judgements]), judgements))
     blocs = [alike[judgements] for judgements in largest_first]
-    best: PermittedByQuorum | None = None
-    best_rank: _Rank | None = None
+    best: PermitTally | None = None
+    best_rank: _PermitRank | None = None
     for count in range(1, len(blocs) + 1):
         for chosen_blocs in combinations(blocs, count):
             supporters = [vote for bloc in chosen_blocs for vote in bloc]
@@ -309,7 +312,7 @@ def _claim(
     quorum: int,
     silent: frozenset[str],
     discounted: frozenset[str],
-) -> PermittedByQuorum | None:
+) -> PermitTally | None:
     """The claim that all of these votes support together; None if they support no class together.
 
     A class (group of outputs) is claimed if all votes permit it with the same state, and its `live` owners, who must
@@ -339,14 +342,14 @@ def _claim(
         if restrictions_overflow(first.state, outcome.obligations):
             # Each vote can carry its own obligations, but the output cannot carry the obligations of all votes.
             continue
-        if outcome.mode.rank >= Mode.RESTRICT.rank:
+        if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
             claims.append(Claim(index, outcome.mode, outcome.extent, first.state, outcome.obligations, live))
     if not claims:
         return None
     live_owners = {owner for claim in claims for owner in claim.live} - silent
     chosen_votes = _fewest_votes(votes, live_owners, quorum, discounted)
     expires = min(vote.body.expires for vote in chosen_votes)
-    return PermittedByQuorum(tuple(claims), tuple(sorted(chosen_votes, key=lambda vote: vote.id)), expires)
+    return PermitTally(tuple(claims), tuple(sorted(chosen_votes, key=lambda vote: vote.id)), expires)
 
 
 def _fewest_votes(
@@ -372,8 +375,8 @@ def restrictions_overflow(state: GovernanceState, obligations: tuple[Obligation,
     return len(union(state.restrictions, obligations)) > TERMS_MAX
 
 
-def _rank(permitted: PermittedByQuorum) -> _Rank:
-    return _Rank(
+def _rank(permitted: PermitTally) -> _PermitRank:
+    return _PermitRank(
         items=sum(ranges_count(claim.extent.items) for claim in permitted.claims),
         modes=sum(claim.mode.rank for claim in permitted.claims),
         columns=sum(ranges_count(claim.extent.columns) for claim in permitted.claims),
@@ -418,7 +421,7 @@ def _joint_obligations_overflow(votes: tuple[VoteRecord, ...]) -> bool:
             judgement
             for vote in votes
             for judgement in vote.body.judgements[index : index + 1]
-            if judgement.outcome.mode.rank >= Mode.RESTRICT.rank
+            if judgement.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
         ]
         obligations = union(*(judgement.outcome.obligations for judgement in permitting))
         if any(restrictions_overflow(judgement.state, obligations) for judgement in permitting):

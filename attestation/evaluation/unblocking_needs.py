@@ -14,9 +14,14 @@ from functools import reduce
 from itertools import combinations
 from typing import Final
 
-from comity.attestation.evaluation.evaluation_context import AssumedNeeds, Case, Fault, Judgement
+from comity.attestation.evaluation.evaluation_context import (
+    AssumedNeeds,
+    Evaluation,
+    EvaluationContext,
+    EvaluationFault,
+)
 from comity.attestation.evaluation.evaluator import judge
-from comity.protocol.bodies.outcome import Mode, Need, union
+from comity.protocol.bodies.outcome import Need, OutcomeKind, union
 from comity.protocol.limits import LIFT_SEARCH_MAX, LIFT_SET_MAX
 from comity.protocol.serialization.encoding import encode
 
@@ -24,7 +29,7 @@ _TIERS: Final = range(1, 4)
 
 
 @dataclass(frozen=True, slots=True)
-class Explanation:
+class DeferralExplanation:
     """The judgement of an ask, and the sets of needs that would lift a deferral.
 
     Attributes:
@@ -34,33 +39,33 @@ class Explanation:
             judgements.
     """
 
-    judgement: Judgement | Fault
+    judgement: Evaluation | EvaluationFault
     lifts: tuple[tuple[Need, ...], ...] = ()
     complete: bool = True
 
 
-def explain(case: Case) -> Explanation:
+def explain(case: EvaluationContext) -> DeferralExplanation:
     """Judge a case, and find the smallest sets of needs that would lift its deferral.
 
     The suppositions that the case already contains apply to every judgement.
     """
     judgement = judge(case)
-    if isinstance(judgement, Fault) or not _deferred(judgement):
-        return Explanation(judgement)
-    search = _Search(case, _deferred(judgement))
+    if isinstance(judgement, EvaluationFault) or not _deferred(judgement):
+        return DeferralExplanation(judgement)
+    search = _UnblockingSearch(case, _deferred(judgement))
     search.meet(judgement)
     search.run()
-    return Explanation(judgement, tuple(search.lifts), complete=not search.exhausted)
+    return DeferralExplanation(judgement, tuple(search.lifts), complete=not search.exhausted)
 
 
-def _deferred(judgement: Judgement) -> tuple[int, ...]:
-    return tuple(i for i, judged in enumerate(judgement.classes) if judged.outcome.mode is Mode.DEFER)
+def _deferred(judgement: Evaluation) -> tuple[int, ...]:
+    return tuple(i for i, judged in enumerate(judgement.classes) if judged.outcome.mode is OutcomeKind.DEFER)
 
 
-class _Search:
+class _UnblockingSearch:
     """Tries small sets of needs first, and then in the order of their bytes, so every peer finds the same lifts."""
 
-    def __init__(self, case: Case, deferred: tuple[int, ...]) -> None:
+    def __init__(self, case: EvaluationContext, deferred: tuple[int, ...]) -> None:
         self.lifts: list[tuple[Need, ...]] = []
         self.exhausted = False
         self._case = case
@@ -68,7 +73,7 @@ class _Search:
         self._known: tuple[Need, ...] = ()
         self._tried: set[frozenset[bytes]] = set()
 
-    def meet(self, judgement: Judgement) -> None:
+    def meet(self, judgement: Evaluation) -> None:
         """Add the needs of a judgement to the known needs: meeting one need may lead to another."""
         named = union(*(judged.outcome.needs for judged in judgement.classes))
         self._known = union(self._known, tuple(need for need in named if grant(need) is not None))
@@ -94,9 +99,9 @@ class _Search:
             return False
         self._tried.add(key)
         judgement = judge(replace(self._case, granted=merge_assumed(self._case.granted, supposing(chosen))))
-        if isinstance(judgement, Fault):
+        if isinstance(judgement, EvaluationFault):
             return True
-        if all(judgement.classes[i].outcome.mode.rank >= Mode.RESTRICT.rank for i in self._deferred):
+        if all(judgement.classes[i].outcome.mode.rank >= OutcomeKind.RESTRICT.rank for i in self._deferred):
             self._keep(chosen, key)
         else:
             self.meet(judgement)

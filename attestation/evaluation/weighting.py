@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from comity.attestation.authority.credentials import Chain
+from comity.attestation.authority.credentials import CredentialChain
 from comity.protocol.bodies.execution import Observation, Verification
 from comity.protocol.bodies.governance import Credential, Taxonomy
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import Code, Natural, ShortText
 from comity.protocol.serialization.verified import AnyRecord
 
@@ -29,7 +29,7 @@ OBSERVATION_WEIGHT_MAX: Final = 250_000
 """The word of one member adds at most this, whatever policy says: corroboration needs several voices."""
 
 
-class Support(Form, frozen=True, order=True):
+class WeightContribution(CanonicalStruct, frozen=True, order=True):
     """One contribution to the weight of an intent: its kind, its source and its amount."""
 
     code: Code
@@ -46,14 +46,14 @@ def combine(weights: list[int]) -> int:
 
 
 def weigh(
-    chain: Chain,
+    chain: CredentialChain,
     taxonomy: Taxonomy,
     tier: int,
     relied: Mapping[bytes, AnyRecord],
     heard: Mapping[bytes, AnyRecord],
     subjects: frozenset[bytes],
     observation_weight: int,
-) -> tuple[int, tuple[Support, ...]]:
+) -> tuple[int, tuple[WeightContribution, ...]]:
     """The weight of an intent and its working.
 
     Supports combine as 1 - (1-a)(1-b)..., in parts per million. They are the heaviest authority class, an earlier
@@ -64,19 +64,19 @@ def weigh(
         subjects: the ids that can be corroborated: the intent and its inputs.
         observation_weight: the weight that signed policy gives to the word of one member, in parts per million.
     """
-    supports: list[Support] = []
+    supports: list[WeightContribution] = []
     published = {entry.name: entry.weight for entry in taxonomy.classes}
     name = max(chain.classes, key=lambda c: (published.get(c, 0), c))
-    supports.append(Support(code="authority_class", source=name, weight=published.get(name, 0)))
+    supports.append(WeightContribution(code="authority_class", source=name, weight=published.get(name, 0)))
     previous = chain.own.previous
     earlier = relied.get(previous) if previous is not None else None
     if earlier is not None and isinstance(earlier.body, Credential) and earlier.body.subject == chain.subject:
-        supports.append(Support(code="continuity", source=chain.subject, weight=CONTINUITY))
+        supports.append(WeightContribution(code="continuity", source=chain.subject, weight=CONTINUITY))
     if tier:
-        supports.append(Support(code="tier", source=str(tier), weight=TIER_WEIGHTS[tier]))
+        supports.append(WeightContribution(code="tier", source=str(tier), weight=TIER_WEIGHTS[tier]))
     word = min(observation_weight, OBSERVATION_WEIGHT_MAX)
     supports.extend(
-        Support(code="observation", source=member, weight=word)
+        WeightContribution(code="observation", source=member, weight=word)
         for member in _members_with_passed_checks(heard, subjects)
     )
     supports.sort()

@@ -13,10 +13,10 @@ from typing import Final, Literal
 import msgspec
 
 from comity.attestation.evidence import snp, tpm
-from comity.attestation.evidence.byte_readers import Cursor, compare_nonce, shown
+from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce, shown
 from comity.attestation.evidence.signatures import RsaKey
-from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.decision_inputs.evidence import Quoted
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
+from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
 _BRACKETS_MAX: Final = 64
 """Bounds the depth of JSON, so that no result depends on the size of a stack."""
@@ -28,7 +28,7 @@ class _Quote(msgspec.Struct, frozen=True):
     pcrs: list[str]
 
 
-class _Evidence(msgspec.Struct, frozen=True):
+class _AzureEvidence(msgspec.Struct, frozen=True):
     version: Literal[1, 2]
     hcl_report: str
     tpm_quote: _Quote
@@ -51,7 +51,7 @@ def _attestation_key(runtime: bytes) -> RsaKey:
         (key,) = (entry for entry in keys if entry["kid"] == "HCLAkPub")
         return RsaKey(int.from_bytes(_base64(key["n"])), int.from_bytes(_base64(key["e"])))
     except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "form",
             "The runtime data must contain exactly one RSA key named HCLAkPub. Azure uses that name for the"
             " virtual TPM's attestation key.",
@@ -61,44 +61,46 @@ def _attestation_key(runtime: bytes) -> RsaKey:
 def snp_report(evidence: bytes) -> bytes:
     """The SEV-SNP report in Azure's evidence, unverified; empty if there is none."""
     with suppress(msgspec.DecodeError, ValueError):
-        return _base64(msgspec.json.decode(_require_shallow_json(evidence), type=_Evidence).hcl_report)[
+        return _base64(msgspec.json.decode(_require_shallow_json(evidence), type=_AzureEvidence).hcl_report)[
             32 : 32 + 1184
         ]
     return b""
 
 
-def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
+def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
     try:
         _verify(quoted, given, verdict)
-    except UnsoundError as error:
+    except InvalidEvidenceError as error:
         if error.line.check == "form" and (
             b'"td_quote"' in quoted.report or snp_report(quoted.report)[:1] == b"\x81"
         ):
-            raise UnsoundError("form", "Azure evidence for Intel TDX is not supported.") from None
+            raise InvalidEvidenceError("form", "Azure evidence for Intel TDX is not supported.") from None
         raise
 
 
-def _verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
+def _verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
     try:
-        evidence = msgspec.json.decode(_require_shallow_json(quoted.report), type=_Evidence)
-        hcl, vcek = Cursor(_base64(evidence.hcl_report), "The HCL report"), _base64(evidence.vcek)
+        evidence = msgspec.json.decode(_require_shallow_json(quoted.report), type=_AzureEvidence)
+        hcl, vcek = ByteCursor(_base64(evidence.hcl_report), "The HCL report"), _base64(evidence.vcek)
         quote = evidence.tpm_quote
         message, signature, values = map(bytes.fromhex, (quote.message, quote.signature, "".join(quote.pcrs)))
     except (msgspec.DecodeError, ValueError) as error:
-        raise UnsoundError("form", f"This is not valid Azure JSON evidence: {shown(str(error))}.") from None
+        raise InvalidEvidenceError(
+            "form", f"This is not valid Azure JSON evidence: {shown(str(error))}."
+        ) from None
     _, report, _, runtime = hcl.take(32), hcl.take(1184), hcl.take(16), hcl.take(hcl.little(4))
     # The header names the hash, but nobody signs the header.
     digests = [hashlib.new(name, runtime).digest() for name in ("sha256", "sha384", "sha512")]
     digest = next((hashed for hashed in digests if report.startswith(hashed, 0x50)), digests[0])
     snp.verify_report(report, (vcek, *quoted.certificates), digest, given, verdict)
     if any(report[0x30:0x34]):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "machine",
             "The report is not from VMPL 0, the VM's most privileged level, so the guest could have chosen"
             " the key.",
         )
     if not _attestation_key(runtime).verifies(signature, message, 256):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "machine",
             "The quote was not signed by the virtual TPM that the report attests. A quote (a TPM's signed"
             " measurements) must come from the same VM as the hardware report.",

@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from comity.attestation.evidence.verdict import UnsoundError, Verdict
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 
 BOOLEAN, INTEGER, BITS, OCTETS, SEQUENCE = 0x01, 0x02, 0x03, 0x04, 0x30
 _LONG: Final = 0x80
 _OID_BYTES_MAX: Final = 32
 
 
-class Cursor:
+class ByteCursor:
     """Reads `data` from its start. `name` is the subject of the errors, such as "The quote"."""
 
     def __init__(self, data: bytes, name: str) -> None:
@@ -25,7 +25,7 @@ class Cursor:
     def take(self, count: int) -> bytes:
         start, self.at = self.at, self.at + count
         if not start <= self.at <= len(self.data):
-            raise UnsoundError("form", f"{self.name} is truncated after {len(self.data)} bytes.")
+            raise InvalidEvidenceError("form", f"{self.name} is truncated after {len(self.data)} bytes.")
         return self.data[start : self.at]
 
     def little(self, size: int) -> int:
@@ -40,11 +40,11 @@ class Cursor:
 
     def end(self) -> None:
         if self.left:
-            raise UnsoundError("form", f"{self.name} has {self.left} unexpected trailing bytes.")
+            raise InvalidEvidenceError("form", f"{self.name} has {self.left} unexpected trailing bytes.")
 
 
 @dataclass(slots=True)
-class Item:
+class DerValue:
     """One value of DER: its tag, its content, and its whole encoding."""
 
     tag: int
@@ -52,7 +52,7 @@ class Item:
     whole: bytes
 
 
-def item_at(data: bytes, at: int = 0) -> Item:
+def item_at(data: bytes, at: int = 0) -> DerValue:
     """Read the value that starts at `at`. More may follow it."""
     start = at + 2
     size = first = data[at + 1] if start <= len(data) else _LONG
@@ -60,19 +60,19 @@ def item_at(data: bytes, at: int = 0) -> Item:
         start += first - _LONG
         size = int.from_bytes(data[at + 2 : start])
     if (end := start + size) > len(data) or first == _LONG:
-        raise UnsoundError("form", "A value in a certificate is truncated.")
-    return Item(data[at], data[start:end], data[at:end])
+        raise InvalidEvidenceError("form", "A value in a certificate is truncated.")
+    return DerValue(data[at], data[start:end], data[at:end])
 
 
-def items(data: bytes, *tags: int) -> list[Item]:
+def items(data: bytes, *tags: int) -> list[DerValue]:
     """Split `data` into values. If tags are given, the values have exactly these."""
-    values: list[Item] = []
+    values: list[DerValue] = []
     at = 0
     while at < len(data):
         values.append(item := item_at(data, at))
         at += len(item.whole)
     if tags and [item.tag for item in values] != [*tags]:
-        raise UnsoundError("form", "A value in a certificate has an unexpected type.")
+        raise InvalidEvidenceError("form", "A value in a certificate has an unexpected type.")
     return values
 
 
@@ -85,7 +85,7 @@ def inside(data: bytes, tag: int = SEQUENCE) -> bytes:
 def dotted(oid: bytes) -> str:
     """Spell the content of an object identifier, such as `2.5.29.19`."""
     if not 0 < len(oid) <= _OID_BYTES_MAX or oid[-1] & _LONG:
-        raise UnsoundError("form", "An identifier in a certificate is malformed.")
+        raise InvalidEvidenceError("form", "An identifier in a certificate is malformed.")
     arcs = [0]
     for byte in oid:
         arcs[-1] = arcs[-1] << 7 | byte & 0x7F
@@ -100,10 +100,10 @@ def shown(text: bytes | str) -> str:
     return ascii(text[:64] if isinstance(text, str) else text[:64].decode("latin-1"))
 
 
-def compare_nonce(actual: bytes, nonce: bytes | None, verdict: Verdict, size: int = 0) -> None:
+def compare_nonce(actual: bytes, nonce: bytes | None, verdict: EvidenceVerdict, size: int = 0) -> None:
     """Check that `actual` is the nonce, followed by zeros up to `size` bytes."""
     if nonce is not None and actual != nonce.ljust(size, b"\0"):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "nonce", f"The evidence was generated for a different request. Its nonce is {actual[:64].hex()}."
         )
     verdict.say(

@@ -26,8 +26,8 @@ from comity.attestation.evidence.byte_readers import (
     items,
     shown,
 )
-from comity.attestation.evidence.signatures import EcKey, Key, RsaKey
-from comity.attestation.evidence.verdict import UnsoundError
+from comity.attestation.evidence.signatures import EcKey, EvidenceKey, RsaKey
+from comity.attestation.evidence.verdict import InvalidEvidenceError
 from comity.protocol.serialization.identifiers import sha256
 
 _CURVES: Final = {"1.2.840.10045.3.1.7": 256, "1.3.132.0.34": 384, "1.3.132.0.35": 521}
@@ -40,7 +40,7 @@ _TEXTS: Final = (0x0C, 0x13, 0x16)
 """UTF8String, PrintableString and IA5String."""
 _PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,32}-----([A-Za-z0-9+/\s]*+)[=\s]*+-----END")
 _PERCENT, _TIME = re.compile(rb"%([0-9A-Fa-f]{2})"), re.compile(rb"\d{8}(?:[01]\d|2[0-3])\d{4}Z")
-_UNREADABLE: Final = (UnsoundError, ValueError, LookupError)
+_UNREADABLE: Final = (InvalidEvidenceError, ValueError, LookupError)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -55,7 +55,7 @@ class SignedX509:
     def valid_at(self, t: int) -> bool:
         return self.not_before <= t <= self.not_after
 
-    def signed_by(self, key: Key) -> bool:
+    def signed_by(self, key: EvidenceKey) -> bool:
         with suppress(*_UNREADABLE):
             content, algorithm, bits = items(inside(self.der), SEQUENCE, SEQUENCE, BITS)
             name, signature = dotted(item_at(algorithm.body).body), bits.body[1:]
@@ -77,7 +77,7 @@ class Certificate(SignedX509):
 
     serial: int
     subject: bytes
-    key: Key
+    key: EvidenceKey
     key_digest: bytes
     extensions: Mapping[str, bytes]
 
@@ -115,7 +115,7 @@ def name_text(name: bytes) -> tuple[tuple[bytes, ...], ...]:
     return ((name,),)
 
 
-def _attribute_text(attribute: byte_readers.Item) -> bytes:
+def _attribute_text(attribute: byte_readers.DerValue) -> bytes:
     kind, value = items(attribute.body)
     return kind.whole + (
         b"\0" + b" ".join(value.body.lower().split()) if value.tag in _TEXTS else value.whole
@@ -127,14 +127,14 @@ def named(name: bytes) -> str:
     return shown(common_name(name))
 
 
-def _seconds(time: byte_readers.Item) -> int:
+def _seconds(time: byte_readers.DerValue) -> int:
     century = b"" if time.tag == _GENERAL_TIME else b"19" if time.body >= b"50" else b"20"
     if not _TIME.fullmatch(text := century + time.body):
-        raise UnsoundError("form", "A timestamp in a certificate is malformed.")
+        raise InvalidEvidenceError("form", "A timestamp in a certificate is malformed.")
     return int(datetime.fromisoformat(f"{text[:8].decode()}T{text[8:].decode()}").timestamp())
 
 
-def _parse_public_key(info: bytes) -> Key:
+def _parse_public_key(info: bytes) -> EvidenceKey:
     algorithm, bits = items(info, SEQUENCE, BITS)
     name, *parameters = items(algorithm.body)
     if dotted(name.body) in (_RSA, _PSS):
@@ -158,7 +158,7 @@ def _signed(der: bytes) -> Certificate | RevocationList:
         dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == byte_readers.OCTETS
     }
     if len(extensions) != len(pairs):
-        raise UnsoundError("form", "A certificate has a duplicate or malformed extension.")
+        raise InvalidEvidenceError("form", "A certificate has a duplicate or malformed extension.")
     first, last = map(_seconds, items(validity.body))
     number, key, digest = int.from_bytes(serial.body), _parse_public_key(info.body), sha256(info.whole)
     return Certificate(der, issuer.whole, first, last, number, subject.whole, key, digest, extensions)

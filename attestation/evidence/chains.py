@@ -20,8 +20,8 @@ from comity.attestation.evidence.certificates import (
     name_text,
     named,
 )
-from comity.attestation.evidence.signatures import Key
-from comity.attestation.evidence.verdict import UnsoundError, Verdict
+from comity.attestation.evidence.signatures import EvidenceKey
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 from comity.protocol.decision_inputs.editions import Edition
 
 AUTHORITIES_MAX: Final = 8
@@ -38,7 +38,7 @@ def day(t: int) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Chain:
+class CertificateChain:
     """Certificates from the leaf to the root. `unlisted` are those whose issuer has no current revocation list."""
 
     certificates: tuple[Certificate, ...]
@@ -48,7 +48,7 @@ class Chain:
     def root(self) -> Certificate:
         return self.certificates[-1]
 
-    def tell(self, verdict: Verdict, maker: str, pinned: Container[bytes]) -> None:
+    def tell(self, verdict: EvidenceVerdict, maker: str, pinned: Container[bytes]) -> None:
         """Add the line that names the root."""
         whose = (
             f"{maker}'s root certificate"
@@ -67,28 +67,28 @@ class ChainSearch:
         self.pool, self.roots, self.t = pool, roots, t
         self.is_fourth = edition >= Edition.FOURTH
         self._steps = 0
-        self._checked: dict[tuple[bytes, Key], bool] = {}
+        self._checked: dict[tuple[bytes, EvidenceKey], bool] = {}
 
     def step(self) -> None:
         self._steps += 1
         if self._steps > STEPS_MAX:
-            raise UnsoundError(
+            raise InvalidEvidenceError(
                 "chain",
                 "Too many certificates or revocation lists have the same name. Provide fewer of them.",
             )
 
-    def chain(self, leaf: Certificate) -> Chain:
+    def chain(self, leaf: Certificate) -> CertificateChain:
         """Return the first chain that is valid and not revoked, or raise the reason why there is none."""
         self.step()
         gaps: list[str] = []
-        failures: list[UnsoundError] = []
+        failures: list[InvalidEvidenceError] = []
         for path in self._paths(leaf, 0, gaps):
             try:
                 unlisted = [link for link, issuer in pairwise(path) if not self._check_validity(link, issuer)]
-                return Chain(path, tuple(unlisted))
-            except UnsoundError as failure:
+                return CertificateChain(path, tuple(unlisted))
+            except InvalidEvidenceError as failure:
                 failures.append(failure)
-        raise failures[0] if failures else UnsoundError("chain", gaps[0])
+        raise failures[0] if failures else InvalidEvidenceError("chain", gaps[0])
 
     def _same_name(self, name: bytes, other: bytes) -> bool:
         return name == other or (self.is_fourth and name_text(name) == name_text(other))
@@ -145,10 +145,12 @@ class ChainSearch:
         """Raise if the certificate is revoked or not valid. Say whether a current list of its issuer is given."""
         lists = [crl for crl in self.pool.lists if self._same_name(crl.issuer, child.issuer)]
         if any(child.serial in crl.serials and self._is_signed(crl, issuer) for crl in lists):
-            raise UnsoundError("revocation", f"The certificate {named(child.subject)} has been revoked.")
+            raise InvalidEvidenceError(
+                "revocation", f"The certificate {named(child.subject)} has been revoked."
+            )
         if not child.valid_at(self.t):
             period = f"from {day(child.not_before)} to {day(child.not_after)}"
-            raise UnsoundError(
+            raise InvalidEvidenceError(
                 "chain",
                 f"The certificate {named(child.subject)} is valid only {period}.",
                 depends_on_time=True,

@@ -8,19 +8,19 @@ from __future__ import annotations
 from hashlib import sha384
 from typing import Final
 
-from comity.attestation.evidence.byte_readers import Cursor
-from comity.attestation.evidence.verdict import UnsoundError, Verdict
+from comity.attestation.evidence.byte_readers import ByteCursor
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 
 _NO_ACTION, _SHA384 = 3, 0x0C
 _DIGEST_BYTES: Final = {0x04: 20, 0x0B: 32, _SHA384: 48, 0x0D: 64, 0x12: 32}
 
 
-def replay(log: bytes, registers: list[bytes], verdict: Verdict) -> None:
+def replay(log: bytes, registers: list[bytes], verdict: EvidenceVerdict) -> None:
     """Compare the log with RTMR 0 to 3, and fill `verdict.events`."""
-    cursor = Cursor(log, "The event log")
+    cursor = ByteCursor(log, "The event log")
     cursor.take(28)
     if not cursor.take(cursor.little(4)).startswith(b"Spec ID Event03\0"):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "event_log",
             "The event log does not start with a TCG 2 log header, so it is not a boot measurement log in a"
             " supported format.",
@@ -31,13 +31,15 @@ def replay(log: bytes, registers: list[bytes], verdict: Verdict) -> None:
         digests: dict[int, bytes] = {}
         for _ in range(count):
             if (algorithm := cursor.little(2)) not in _DIGEST_BYTES:
-                raise UnsoundError("event_log", "The event log contains a digest with an unknown algorithm.")
+                raise InvalidEvidenceError(
+                    "event_log", "The event log contains a digest with an unknown algorithm."
+                )
             digests[algorithm] = cursor.take(_DIGEST_BYTES[algorithm])
         cursor.take(cursor.little(4))
         if kind == _NO_ACTION or index < 0:
             continue
         if index >= len(values) or _SHA384 not in digests:
-            raise UnsoundError(
+            raise InvalidEvidenceError(
                 "event_log",
                 "An event refers to an unknown register or has no SHA-384 digest, so the machine's boot"
                 " event log cannot be verified.",
@@ -48,7 +50,7 @@ def replay(log: bytes, registers: list[bytes], verdict: Verdict) -> None:
     covered = 4 if any(values[3]) else 3
     for index in range(covered):
         if values[index] != registers[index]:
-            raise UnsoundError(
+            raise InvalidEvidenceError(
                 "event_log",
                 f"Replaying the event log does not reproduce the quoted value of rtmr{index}. The boot log"
                 " therefore doesn't match the measurement that the hardware signed for that register.",

@@ -17,16 +17,16 @@ from comity.attestation.evidence.certificates import (
     name_text,
     read_file,
 )
-from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Quoted
+from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, HardwareEvidence
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import decode
 
 
 def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
     """The places of the files that bring the evidence something which no earlier file has. The newest come first."""
-    quoted = Quoted(b"")
+    quoted = HardwareEvidence(b"")
     with suppress(DecodeError):
-        quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
+        quoted = decode(blob, HardwareEvidence, QUOTED_BYTES_MAX)
     report = azure.snp_report(quoted.report) if kind == "snp_vtpm" else quoted.report
     issuers = _issuers(quoted, files) if kind == "tpm2" else None
     embedded = b"".join(x509.der for x509 in certificates_in(report[report.find(b"-----BEGIN") :]))
@@ -54,7 +54,7 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
     return places
 
 
-def _issuers(quoted: Quoted, files: Sequence[bytes]) -> set[tuple[tuple[bytes, ...], ...]]:
+def _issuers(quoted: HardwareEvidence, files: Sequence[bytes]) -> set[tuple[tuple[bytes, ...], ...]]:
     """The names of all authorities above a TPM's own certificates."""
     names = {name_text(leaf.issuer) for leaf in CertificatePool(quoted.certificates).certificates}
     authorities = CertificatePool(files).certificates

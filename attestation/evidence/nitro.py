@@ -9,12 +9,12 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
+from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce
 from comity.attestation.evidence.certificates import CertificatePool, certificates_in
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import signs
-from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.decision_inputs.evidence import Quoted
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
+from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
 ROOTS: Final = (bytes.fromhex("f2caf5ecc6190b4a8399b78bc58a2bbcd0382375db8a1bfd78a82743874fd225"),)
 AGE_MAX: Final = 3 * 3600
@@ -37,7 +37,7 @@ class _Document(msgspec.Struct, frozen=True):
     nonce: bytes | None = None
 
 
-def _read_cbor(cursor: Cursor, depth: int = 0) -> Any:
+def _read_cbor(cursor: ByteCursor, depth: int = 0) -> Any:
     """Read the part of CBOR that documents use: naturals, bytes, text, null, arrays and maps."""
     if (first := cursor.big(1)) == _NULL:
         return None
@@ -45,7 +45,7 @@ def _read_cbor(cursor: Cursor, depth: int = 0) -> Any:
     open_ended = size == _OPEN and kind in (_ARRAY, _MAP)
     known = kind in (_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP) and (open_ended or size <= _SIZED + 3)
     if not known or depth > _DEPTH_MAX:
-        raise UnsoundError("form", "The document uses CBOR features that AWS does not generate.")
+        raise InvalidEvidenceError("form", "The document uses CBOR features that AWS does not generate.")
     if size >= _SIZED and not open_ended:
         size = cursor.big(1 << size - _SIZED)
     if kind == _NUMBER:
@@ -60,17 +60,17 @@ def _read_cbor(cursor: Cursor, depth: int = 0) -> Any:
     if kind == _ARRAY:
         return values
     if 2 * len({key for key in values[::2] if isinstance(key, int | str)}) != len(values):
-        raise UnsoundError("form", "The document contains a map with a duplicate or malformed key.")
+        raise InvalidEvidenceError("form", "The document contains a map with a duplicate or malformed key.")
     return dict(zip(values[::2], values[1::2], strict=True))
 
 
 def _decoded(data: bytes, form: Any) -> Any:
-    value = _read_cbor(cursor := Cursor(data, "The document"))
+    value = _read_cbor(cursor := ByteCursor(data, "The document"))
     cursor.end()
     try:
         return msgspec.convert(value, form, builtin_types=(bytes,))
     except msgspec.ValidationError:
-        raise UnsoundError("form", "A field in the document is missing or malformed.") from None
+        raise InvalidEvidenceError("form", "A field in the document is missing or malformed.") from None
 
 
 def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
@@ -78,7 +78,7 @@ def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
     header, unsigned, payload, signature = _decoded(report.removeprefix(b"\xd2"), _Envelope)
     document: _Document = _decoded(payload, _Document)
     if (header, unsigned) != (_ES384, {}) or len(payload) >> 16 or not {0, 1, 2} <= set(document.pcrs):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "form",
             "This is not a Nitro attestation document signed with ES384 and containing registers 0 to 2."
             " Those registers store the measurements of the AWS enclave's software.",
@@ -92,30 +92,30 @@ def timestamp(report: bytes) -> int | None:
     """Return the time that a document claims, in seconds, or None if it is unreadable. Nothing is verified."""
     try:
         return _read(report)[0].timestamp // 1000
-    except UnsoundError:
+    except InvalidEvidenceError:
         return None
 
 
-def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
+def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
     document, signed, signature = _read(quoted.report)
     if not (leaves := certificates_in(document.certificate)):
-        raise UnsoundError("form", "The document's certificate cannot be parsed.")
+        raise InvalidEvidenceError("form", "The document's certificate cannot be parsed.")
     verdict.say("form", "This is an AWS Nitro Enclaves attestation document.")
     if not signs(leaves[0].key, signature, signed, 384):
-        raise UnsoundError("signature", "The document's signature does not match its certificate.")
+        raise InvalidEvidenceError("signature", "The document's signature does not match its certificate.")
     verdict.say("signature", "The document's signature matches its certificate.")
     issued = document.timestamp // 1000
     pool = CertificatePool((*document.cabundle, *given.endorsements))
     walk = ChainSearch(pool, {*ROOTS, *given.roots}, issued, given.edition)
     walk.chain(leaves[0]).tell(verdict, "AWS", ROOTS)
     if given.t - issued > AGE_MAX:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "chain",
             f"The document is {given.t - issued} s old. Documents expire after 3 hours.",
             depends_on_time=True,
         )
     if issued - given.t > AHEAD_MAX:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "chain",
             f"The document's timestamp is {issued - given.t} s ahead of the verification time. Check the"
             " clocks.",
@@ -124,7 +124,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     verdict.say("chain", "The document is at most 3 hours old.")
     compare_nonce(document.nonce or b"", given.nonce, verdict)
     if not any(document.pcrs[0]):
-        raise UnsoundError("debug", "The enclave is running in debug mode (register 0 is all zeros).")
+        raise InvalidEvidenceError("debug", "The enclave is running in debug mode (register 0 is all zeros).")
     verdict.say("debug", "The enclave is not running in debug mode.")
     for index, value in sorted(document.pcrs.items()):
         (verdict.boot if index in (0, 1, 2) else verdict.registers)[f"pcr{index}"] = value

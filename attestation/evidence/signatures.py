@@ -58,11 +58,11 @@ class RsaKey:
         return True
 
 
-Key: TypeAlias = EcKey | RsaKey | None
+EvidenceKey: TypeAlias = EcKey | RsaKey | None
 """None is a key of another algorithm. It verifies nothing."""
 
 
-def signs(key: Key, signature: bytes, data: bytes, bits: int) -> bool:
+def signs(key: EvidenceKey, signature: bytes, data: bytes, bits: int) -> bool:
     """Check an ECDSA signature of joined big-endian r and s. Curve and hash both have `bits` bits."""
     if not isinstance(key, EcKey) or key.bits != bits or len(signature) != bits // 4:
         return False

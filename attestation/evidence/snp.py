@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
+from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce
 from comity.attestation.evidence.certificates import Certificate, CertificatePool, common_name
-from comity.attestation.evidence.chains import Chain, ChainSearch
+from comity.attestation.evidence.chains import CertificateChain, ChainSearch
 from comity.attestation.evidence.signatures import EcKey
-from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.decision_inputs.evidence import Quoted
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
+from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
 ROOTS: Final = {
     bytes.fromhex("9f056bee44377e29308cb5ffa895bdfb62d18881fa6bed8d6f075b0204089cb9"): "milan",
@@ -30,7 +30,7 @@ CHIP: Final = _AMD + "4"
 """The extension of a VCEK that names its chip."""
 
 
-def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
+def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
     verify_report(quoted.report, quoted.certificates, None, given, verdict)
     compare_nonce(quoted.report[0x50:0x90], given.nonce, verdict, 64)
 
@@ -40,16 +40,18 @@ def verify_report(
     certificates: tuple[bytes, ...],
     report_data: bytes | None,
     given: VerifierContext,
-    verdict: Verdict,
+    verdict: EvidenceVerdict,
 ) -> None:
     """Check all of a report but the nonce. If `report_data` is given, the report has it, followed by zeros."""
-    cursor = Cursor(report, "The report")
+    cursor = ByteCursor(report, "The report")
     version, _, policy, _, vmpl, algorithm = (cursor.little(size) for size in (4, 4, 8, 32, 4, 4))
     _, r, s, reserved = (cursor.little(size) for size in (0x268, 72, 72, 368))
     cursor.end()
     signer = {0: "VCEK", 1: "VLEK"}.get(report[0x48] >> 2 & 7)
     if version not in (2, 3, 4, 5) or algorithm != 1 or reserved or not signer:
-        raise UnsoundError("form", "This is not a signed SEV-SNP report in a supported version (2 to 5).")
+        raise InvalidEvidenceError(
+            "form", "This is not a signed SEV-SNP report in a supported version (2 to 5)."
+        )
     verdict.say("form", f"This is a version {version} SEV-SNP report.")
     pool = CertificatePool((*certificates, *given.endorsements))
     walk = ChainSearch(pool, {*ROOTS, *given.roots}, given.t, given.edition)
@@ -57,7 +59,7 @@ def verify_report(
     leaf = chain.certificates[0]
     product = ROOTS.get(chain.root.key_digest) or common_name(leaf.issuer).split(b"-")[-1].decode("latin-1")
     if product.lower() not in ROOTS.values():
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "chain",
             f"The {signer} issuer does not match a supported processor (Milan, Genoa, or Turin). The"
             f" {signer} is the AMD key that signs the attestation report.",
@@ -72,14 +74,14 @@ def verify_report(
         verdict.say("revocation", "None of the certificates are on the current revocation list.")
     verdict.say("signature", f"The report is signed by the {signer}.")
     if report_data is not None and report[0x50:0x90] != report_data.ljust(64, b"\0"):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "machine",
             "The report attests different data than the rest of the evidence contains, so the parts of the"
             " evidence come from two different machines.",
         )
     verdict.say("machine", f"The {signer} matches the machine and firmware in the report.")
     if policy & _DEBUG:
-        raise UnsoundError("debug", "The guest allows debugging, so its host can read its memory.")
+        raise InvalidEvidenceError("debug", "The guest allows debugging, so its host can read its memory.")
     verdict.say("debug", "Debugging is disabled for the guest.")
     if policy & _MIGRATION:
         verdict.say("configuration", "The guest allows a migration agent, which can export its memory.", 2)
@@ -121,12 +123,12 @@ def _layout(leaf: Certificate) -> dict[str, int]:
     return _TCB_TURIN if _AMD + "3.9" in leaf.extensions else _TCB
 
 
-def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch) -> Chain:
+def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch) -> CertificateChain:
     """Choose the certificate by chip and firmware. A host may hide the chip: then the signature chooses."""
     mark, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
     leaves = [leaf for leaf in walk.pool.certificates if mark in leaf.extensions]
     if not leaves:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "chain",
             f"The {signer} certificate is missing. Add it as an endorsement (a supporting file from the"
             " hardware vendor). It certifies the AMD key that signs the attestation report.",
@@ -135,15 +137,15 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch
         leaves = [leaf for leaf in leaves if is_of_chip(leaf, report)]
     if not leaves:
         wanted = chip if any(chip[8:]) else chip[:8]
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "machine",
             "None of the VCEK certificates match this chip. AMD issues a separate VCEK (signing key)"
             f" certificate for each processor. Add the certificate for chip {wanted.hex()}.",
         )
     leaves = [leaf for leaf in leaves if _is_of_firmware(leaf, report)]
-    failure = UnsoundError("signature", f"The report is not signed by the {signer}.")
+    failure = InvalidEvidenceError("signature", f"The report is not signed by the {signer}.")
     if not leaves:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "machine",
             f"The {signer} is for a different firmware version. Download the current certificate from AMD."
             f" The {signer} is the key that signs attestation reports, and it changes with the firmware.",
@@ -153,6 +155,6 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch
         if isinstance(leaf.key, EcKey) and leaf.key.verifies(r, s, report[:0x2A0], 384):
             try:
                 return walk.chain(leaf)
-            except UnsoundError as error:
+            except InvalidEvidenceError as error:
                 failure = error
     raise failure

@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import Final
 
 from comity.attestation.evidence import event_log, tdx_collateral
-from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
+from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce
 from comity.attestation.evidence.certificates import CertificatePool, certificates_in
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import EcKey, signs
-from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.decision_inputs.evidence import Quoted
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
+from comity.protocol.decision_inputs.evidence import HardwareEvidence
 from comity.protocol.serialization.identifiers import sha256
 
 ROOTS: Final = (bytes.fromhex("a0af031289f5d5d4132f9186068a7fc13628633ba235777472e29b6b6c67a49e"),)
@@ -26,14 +26,14 @@ _ENCLAVE_DATA, _PCK_CHAIN = 6, 5
 _UNTRUSTED, _SEPT_VE_DISABLE, _MIGRATABLE = 0xFF, 1 << 28, 1 << 29
 
 
-def _last_part(cursor: Cursor, kind: int) -> Cursor:
+def _last_part(cursor: ByteCursor, kind: int) -> ByteCursor:
     if cursor.little(2) != kind:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "form",
             "The quote does not contain its PCK certificates. A quote (the signed attestation report) needs"
             " them to prove that it comes from an Intel processor.",
         )
-    part = Cursor(cursor.take(cursor.little(4)), cursor.name)
+    part = ByteCursor(cursor.take(cursor.little(4)), cursor.name)
     cursor.end()
     return part
 
@@ -41,37 +41,37 @@ def _last_part(cursor: Cursor, kind: int) -> Cursor:
 def _check_quoting_enclave(enclave: bytes, key: bytes, bound: bytes) -> None:
     """Check that the report covers the attestation key and comes from Intel's production enclave."""
     if enclave[320:] != sha256(key + bound) + bytes(32):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "machine",
             "The attestation key and the PCK come from different machines. The PCK is the key that Intel"
             " certified for the processor, and it must vouch for the key that signed the evidence.",
         )
     if (enclave[128:160], enclave[256:258]) != (ENCLAVE_SIGNER, b"\2\0") or enclave[48] & 2:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "machine",
             "The quoting enclave is not from Intel or is running in debug mode. This component signs the"
             " attestation evidence, so the evidence cannot be trusted.",
         )
 
 
-def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
-    cursor = Cursor(quoted.report, "The quote")
+def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
+    cursor = ByteCursor(quoted.report, "The quote")
     version, key_type, tee, _ = (cursor.little(size) for size in (2, 2, 4, 40))
     kind, size = (2, 584) if version == 4 else (cursor.little(2), cursor.little(4))  # noqa: PLR2004
     if (version, key_type, tee) not in ((4, 2, 0x81), (5, 2, 0x81)) or _BODY_BYTES.get(kind) != size:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "form",
             "This is not a version 4 or 5 TDX quote with an ECDSA P-256 key. Comity supports no other"
             " format of Intel attestation report.",
         )
     body, signed = cursor.take(size), quoted.report[: cursor.at]
-    rest = Cursor(cursor.take(cursor.little(4)), cursor.name)
+    rest = ByteCursor(cursor.take(cursor.little(4)), cursor.name)
     if any(quoted.report[cursor.at :]):
         cursor.end()
     signature, key, rest = rest.take(64), rest.take(64), _last_part(rest, _ENCLAVE_DATA)
     enclave, enclave_signature, bound = rest.take(384), rest.take(64), rest.take(rest.little(2))
     if not (certificates := certificates_in(_last_part(rest, _PCK_CHAIN).data)):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "form",
             "The quote's PCK certificate cannot be parsed. This Intel certificate identifies the processor"
             " that produced the quote (the signed attestation report).",
@@ -83,7 +83,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     chain = walk.chain(certificates[0])
     chain.tell(verdict, "Intel", ROOTS)
     if not signs(certificates[0].key, enclave_signature, enclave, 256):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "signature",
             "The quoting enclave's report is not signed by the PCK, the key that Intel certified for this"
             " processor. The quoting enclave is the Intel component that signs attestation evidence, so the"
@@ -92,7 +92,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     _check_quoting_enclave(enclave, key, bound)
     verdict.say("machine", "Intel's quoting enclave on this machine certifies the attestation key.")
     if not signs(EcKey(256, b"\4" + key), signature, signed, 256):
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "signature",
             "The quote is not signed by its attestation key. A quote is the hardware's attestation report,"
             " and it cannot be trusted without a valid signature.",
@@ -119,10 +119,12 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     verdict.registers["rtmr3"] = registers[3]
 
 
-def _check_attributes(body: bytes, verdict: Verdict) -> None:
+def _check_attributes(body: bytes, verdict: EvidenceVerdict) -> None:
     attributes = int.from_bytes(body[120:128], "little")
     if attributes & _UNTRUSTED:
-        raise UnsoundError("debug", "The guest allows debugging or profiling, so its host can observe it.")
+        raise InvalidEvidenceError(
+            "debug", "The guest allows debugging or profiling, so its host can observe it."
+        )
     verdict.say("debug", "Debugging is disabled for the guest.")
     if attributes & _MIGRATABLE or any(body[600:648]):
         verdict.say("configuration", "The guest can be migrated or has an unverified service TD.", 2)

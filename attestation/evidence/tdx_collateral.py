@@ -18,9 +18,9 @@ from msgspec.json import decode
 
 from comity.attestation.evidence.byte_readers import dotted, inside, items, shown
 from comity.attestation.evidence.certificates import Certificate, common_name
-from comity.attestation.evidence.chains import Chain, ChainSearch
-from comity.attestation.evidence.signatures import Key, signs
-from comity.attestation.evidence.verdict import UnsoundError, Verdict
+from comity.attestation.evidence.chains import CertificateChain, ChainSearch
+from comity.attestation.evidence.signatures import EvidenceKey, signs
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 
 _SGX, _SIGNER, _BUNDLED = "1.2.840.113741.1.13.1", b"Intel SGX TCB Signing", ("tcb_info", "qe_identity")
 _DEPTH_MAX: Final = 12
@@ -45,7 +45,7 @@ class _Tcb(_Json, frozen=True):
         return [*[part.svn for part in sgx], self.pcesvn, *[part.svn for part in tdx], self.isvsvn]
 
 
-class _Level(_Json, frozen=True):
+class _TcbLevel(_Json, frozen=True):
     tcb: _Tcb
     tcb_status: str
 
@@ -57,7 +57,7 @@ class _Identity(_Json, frozen=True):
     mrsigner: str = ""
     attributes: str = ""
     attributes_mask: str = ""
-    tcb_levels: tuple[_Level, ...] = ()
+    tcb_levels: tuple[_TcbLevel, ...] = ()
 
     def describes(self, signer: bytes, flags: bytes) -> bool:
         return self.mrsigner.lower() == signer.hex() and _equals_under_mask(
@@ -65,7 +65,7 @@ class _Identity(_Json, frozen=True):
         )
 
 
-class _Content(_Identity, frozen=True, kw_only=True, rename="camel"):
+class _CollateralContent(_Identity, frozen=True, kw_only=True, rename="camel"):
     """The TCB info of a kind of machine, with the id `TDX`, or the identity of the quoting enclave, `TD_QE`."""
 
     version: Literal[2, 3]
@@ -88,14 +88,14 @@ class _Content(_Identity, frozen=True, kw_only=True, rename="camel"):
         return valid, self.tcb_evaluation_data_number, self.issue_date
 
 
-class Statement(NamedTuple):
-    content: _Content
+class CollateralStatement(NamedTuple):
+    content: _CollateralContent
     signed: bytes
     signature: bytes
 
 
 @lru_cache(maxsize=64)
-def _read(data: bytes) -> tuple[list[bytes], list[Statement]]:
+def _read(data: bytes) -> tuple[list[bytes], list[CollateralStatement]]:
     """Return the files of certificates and the statements that one endorsement contains."""
     text = data.removeprefix(b"\xef\xbb\xbf").lstrip()
     unquoted = text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2] if text[:1] == b"{" else []
@@ -110,24 +110,32 @@ def _read(data: bytes) -> tuple[list[bytes], list[Statement]]:
         pairs += [(texts[n].encode(), texts[f"{n}_signature"]) for n in raw.keys() & _BUNDLED]
         files = [bytes.fromhex(value) for name, value in texts.items() if name.endswith("_crl")]
         files += [value.encode() for name, value in texts.items() if name.endswith("_chain")]
-        return files, [Statement(decode(body, type=_Content), body, bytes.fromhex(by)) for body, by in pairs]
+        return files, [
+            CollateralStatement(decode(body, type=_CollateralContent), body, bytes.fromhex(by))
+            for body, by in pairs
+        ]
     return [data], []
 
 
-def unpack(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[Statement]]:
+def unpack(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[CollateralStatement]]:
     read = [_read(data) for data in set(endorsements)]
     return [file for files, _ in read for file in files], [one for _, part in read for one in part]
 
 
 def judge(
-    statements: list[Statement], walk: ChainSearch, chain: Chain, body: bytes, qe: bytes, verdict: Verdict
+    statements: list[CollateralStatement],
+    walk: ChainSearch,
+    chain: CertificateChain,
+    body: bytes,
+    qe: bytes,
+    verdict: EvidenceVerdict,
 ) -> None:
     """Add the lines on the firmware of the platform, the TDX module and the quoting enclave, whose report is `qe`."""
     fmspc, pce, numbers = _platform(chain.certificates[0])
-    signers: list[Key] = []
+    signers: list[EvidenceKey] = []
     root = chain.root.key
     for certificate in walk.pool.certificates:
-        with suppress(UnsoundError):
+        with suppress(InvalidEvidenceError):
             is_signer = common_name(certificate.subject) == _SIGNER
             if is_signer and walk.chain(certificate).certificates[1].key == root:
                 signers.append(certificate.key)
@@ -140,7 +148,7 @@ def judge(
         modules = {module.id.upper(): module for module in info.tdx_module_identities if start}
         module = modules.get(f"TDX_{body[1]:02X}", info.tdx_module)
         if not module.describes(body[64:112], body[112:120]):
-            raise UnsoundError(
+            raise InvalidEvidenceError(
                 "firmware",
                 "The TDX module does not match Intel's TCB info. The module is the firmware that isolates"
                 " the VM, and the TCB info is Intel's signed list of recognized firmware.",
@@ -152,7 +160,7 @@ def judge(
         number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
         selected = _equals_under_mask(qe[16:20], identity.miscselect_mask, identity.miscselect)
         if not (identity.describes(qe[128:160], qe[48:64]) and selected and identity.isvprodid == number):
-            raise UnsoundError(
+            raise InvalidEvidenceError(
                 "firmware",
                 "The quoting enclave does not match the identity published by Intel. This component signs"
                 " the attestation evidence, so the evidence cannot be trusted.",
@@ -171,7 +179,7 @@ def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
         sgx = _sgx_fields(inside(pck.extensions[_SGX]))
         tcb = _sgx_fields(sgx[".2"])
         return sgx[".4"].hex(), sgx[".3"].hex(), [int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)]
-    raise UnsoundError(
+    raise InvalidEvidenceError(
         "chain",
         "The first certificate in the quote is not a PCK certificate. A quote (the signed attestation"
         " report) must list Intel's certificate for the processor first.",
@@ -179,8 +187,12 @@ def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
 
 
 def _newest_signed_statement(
-    statements: list[Statement], keys: list[Key], walk: ChainSearch, name: str, verdict: Verdict
-) -> _Content | None:
+    statements: list[CollateralStatement],
+    keys: list[EvidenceKey],
+    walk: ChainSearch,
+    name: str,
+    verdict: EvidenceVerdict,
+) -> _CollateralContent | None:
     """Return the newest signed statement, and prefer those valid now. An expired one can still say `Revoked`."""
     ranked = sorted(statements, key=lambda stated: (stated.content.rank(walk.t), stated[1:]), reverse=True)
     for (content, signed, signature), key in product(ranked, keys):
@@ -208,18 +220,23 @@ def _equals_under_mask(value: bytes, mask: str, wanted: str) -> bool:
 
 
 def _check_level(
-    name: str, identity: _Identity, reached: list[int], walk: ChainSearch, verdict: Verdict, start: int = 0
+    name: str,
+    identity: _Identity,
+    reached: list[int],
+    walk: ChainSearch,
+    verdict: EvidenceVerdict,
+    start: int = 0,
 ) -> None:
     """Add the status of the highest level whose numbers are all reached."""
     levels = [(level.tcb.numbers(start), level.tcb_status) for level in identity.tcb_levels]
     met = [level for level in levels if len(level[0]) == len(reached) and all(map(ge, reached, level[0]))]
     status = max(met, key=lambda level: level[0])[1] if met else None
     if status == "Revoked":
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "firmware", f"{name} is running firmware that Intel has revoked. Update the firmware."
         )
     if status is None and walk.is_fourth:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "firmware",
             f"{name} does not meet any of Intel's TCB levels (the firmware security versions that Intel"
             " recognizes). Update the firmware.",

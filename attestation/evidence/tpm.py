@@ -11,12 +11,12 @@ import hashlib
 import re
 from typing import Final, NamedTuple
 
-from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
+from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce
 from comity.attestation.evidence.certificates import Certificate, CertificatePool, certificates_in, named
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import EcKey, RsaKey
-from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.decision_inputs.evidence import PCRS, Quoted
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
+from comity.protocol.decision_inputs.evidence import PCRS, HardwareEvidence
 from comity.protocol.serialization.identifiers import sha256
 
 MAGIC: Final = b"\xffTCG"
@@ -42,7 +42,7 @@ _DATED: Final = re.compile(r"20[1-3]\d(0\d|1[0-2])[0-3]\d")
 """TCG's reference code, and so libtpms and the simulators of IBM and Microsoft, has a date as its firmware version."""
 
 
-class Attest(NamedTuple):
+class TpmQuote(NamedTuple):
     """A `TPMS_ATTEST` of a quote. `selected` has the bank and the number of each register, in the digest's order."""
 
     signer: bytes
@@ -52,14 +52,14 @@ class Attest(NamedTuple):
     digest: bytes
 
 
-def _take_sized(cursor: Cursor) -> bytes:
+def _take_sized(cursor: ByteCursor) -> bytes:
     return cursor.take(cursor.big(2))
 
 
-def attest_of(message: bytes) -> Attest:
-    cursor = Cursor(message, "The quote")
+def attest_of(message: bytes) -> TpmQuote:
+    cursor = ByteCursor(message, "The quote")
     if cursor.take(4) != MAGIC or cursor.big(2) != _QUOTE:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "form", "The message is not a TPM 2.0 quote (a signed report of the machine's measurements)."
         )
     signer, nonce, _clock, firmware = _take_sized(cursor), _take_sized(cursor), cursor.take(17), cursor.big(8)
@@ -67,7 +67,7 @@ def attest_of(message: bytes) -> Attest:
     for count in range(cursor.big(4)):
         bank, size = cursor.big(2), cursor.big(1)
         if count >= len(_BANK_BYTES) or bank not in _BANK_BYTES or size > _SELECTION_BYTES_MAX:
-            raise UnsoundError(
+            raise InvalidEvidenceError(
                 "form",
                 "The quote selects invalid TPM registers. A quote (the TPM's signed report) must list its"
                 " measurement registers in a supported format.",
@@ -76,16 +76,16 @@ def attest_of(message: bytes) -> Attest:
         selected += [(bank, number) for number in range(8 * size) if bits >> number & 1]
     digest = _take_sized(cursor)
     cursor.end()
-    return Attest(signer, nonce, firmware, selected, digest)
+    return TpmQuote(signer, nonce, firmware, selected, digest)
 
 
-def take_registers(attest: Attest, values: bytes, sha: int, verdict: Verdict) -> None:
+def take_registers(attest: TpmQuote, values: bytes, sha: int, verdict: EvidenceVerdict) -> None:
     """Check the values of the registers against a signed quote, and add them to the facts."""
-    cursor = Cursor(values, "The list of register values")
+    cursor = ByteCursor(values, "The list of register values")
     quoted = {(bank, number): cursor.take(_BANK_BYTES[bank]) for bank, number in attest.selected}
     cursor.end()
     if hashlib.new(f"sha{sha}", values).digest() != attest.digest:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "signature",
             "The register values do not match the TPM's quote. The measurements in the evidence are not the"
             " ones that the TPM signed.",
@@ -101,10 +101,10 @@ def take_registers(attest: Attest, values: bytes, sha: int, verdict: Verdict) ->
 
 def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
     """Read a `TPMT_PUBLIC`. Return the key, its scheme of signatures, and the scheme's hash."""
-    cursor = Cursor(public, "The attestation key")
+    cursor = ByteCursor(public, "The attestation key")
     kind, _name, attributes, _policy = cursor.big(2), cursor.big(2), cursor.big(4), _take_sized(cursor)
     if attributes & (_ATTRIBUTES | _DECRYPT) != _ATTRIBUTES:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "signature",
             "The attestation key must be a restricted signing key that cannot be exported from its TPM.",
         )
@@ -117,17 +117,21 @@ def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
         x, y = (_take_sized(cursor).rjust((_CURVES[size] + 7) // 8, b"\0") for _ in range(2))
         key = EcKey(_CURVES[size], b"\4" + x + y)
     if key is None or cipher != _NULL or digest not in _SHA2:
-        raise UnsoundError("form", "The attestation key must use ECDSA, RSASSA, or RSAPSS with SHA-2.")
+        raise InvalidEvidenceError(
+            "form", "The attestation key must use ECDSA, RSASSA, or RSAPSS with SHA-2."
+        )
     cursor.end()
     return key, scheme, digest
 
 
-def _check_signature(quoted: Quoted) -> int:
+def _check_signature(quoted: HardwareEvidence) -> int:
     """Return the size of the hash in bits. A TPM uses the same hash for the registers."""
     key, scheme, digest = _parse_attestation_key(quoted.key)
-    cursor, sha = Cursor(quoted.signature, "The signature"), _SHA2[digest]
+    cursor, sha = ByteCursor(quoted.signature, "The signature"), _SHA2[digest]
     if (cursor.big(2), cursor.big(2)) != (scheme, digest):
-        raise UnsoundError("signature", "The signature and the attestation key use different algorithms.")
+        raise InvalidEvidenceError(
+            "signature", "The signature and the attestation key use different algorithms."
+        )
     parts = [_take_sized(cursor) for _ in range(2 if scheme == _ECDSA else 1)]
     cursor.end()
     if isinstance(key, EcKey):
@@ -137,7 +141,7 @@ def _check_signature(quoted: Quoted) -> int:
         salts = (sha // 8, len(parts[0]) - sha // 8 - 2) if scheme == _RSAPSS else (None,)
         good = any(key.verifies(parts[0], quoted.report, sha, salt) for salt in salts)
     if not good:
-        raise UnsoundError(
+        raise InvalidEvidenceError(
             "signature",
             "The quote is not signed by the attestation key. A quote is the TPM's report of the machine's"
             " measurements, and it cannot be trusted without a valid signature.",
@@ -157,7 +161,7 @@ def _maker(certificate: Certificate | None) -> str:
 
 
 def _judge_maker(
-    quoted: Quoted, attest: Attest, leaf: Certificate | None, given: VerifierContext
+    quoted: HardwareEvidence, attest: TpmQuote, leaf: Certificate | None, given: VerifierContext
 ) -> tuple[str, int]:
     """A sentence and a tier: 2 for a certified hardware TPM with proven firmware, 0 if it is revoked, otherwise 1."""
     maker, root, gap = _maker(leaf), "", "It has no endorsement certificate."
@@ -166,7 +170,7 @@ def _judge_maker(
             pool = CertificatePool((*quoted.certificates, *given.endorsements))
             walk = ChainSearch(pool, given.roots, given.t, given.edition)
             root = named(walk.chain(leaf).root.subject)
-    except UnsoundError as error:
+    except InvalidEvidenceError as error:
         if error.line.check == "revocation":
             return error.line.text, 0
         gap = error.line.text
@@ -193,7 +197,7 @@ def _judge_maker(
     )
 
 
-def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
+def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
     attest = attest_of(quoted.report)
     verdict.say("form", "The evidence is a TPM 2.0 quote.")
     sha = _check_signature(quoted)

@@ -67,7 +67,7 @@ class VerifierContext:
 
 
 @dataclass(slots=True)
-class Verdict:
+class EvidenceVerdict:
     """The lines of a verifier, and the facts of the evidence. The facts mean something only if no line has tier 0.
 
     Attributes:
@@ -99,7 +99,7 @@ class Verdict:
         return self.deciding.tier
 
 
-class UnsoundError(ComityError):
+class InvalidEvidenceError(ComityError):
     """The evidence fails a check, so that nothing after it can be believed. It becomes a line of tier 0."""
 
     def __init__(self, check: Check, text: str, *, depends_on_time: bool = False) -> None:
@@ -107,7 +107,7 @@ class UnsoundError(ComityError):
         self.line = CheckLine(check, 0, text, depends_on_time)
 
 
-def platform_of(kind: str, verdict: Verdict) -> bytes:
+def platform_of(kind: str, verdict: EvidenceVerdict) -> bytes:
     """The digest of what a machine has started, as reference values name it."""
     return sha256(encode({"boot": verdict.boot, "domain": "comity platform v1", "type": kind}))
 
@@ -134,7 +134,7 @@ def require_firmware(kind: str, least: Iterable[str]) -> None:
             )
 
 
-def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[CheckLine]:
+def firmware_lines(verdict: EvidenceVerdict, least: Iterable[str]) -> list[CheckLine]:
     """The lines on what a publisher demands of the firmware."""
     versions = list(least)
     if verdict.alias_check is None or ALIAS_CHECK not in map(str.lower, versions):

@@ -8,9 +8,9 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Final
 
-from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.evidence import Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
 _MODULES: Final = {"tpm2": "tpm", "snp": "snp", "snp_vtpm": "azure", "tdx": "tdx", "nitro": "nitro"}
 _SNP_IGNORED: Final = "HOST_DATA, the firmware version at launch, and `--firmware alias-check`"
@@ -22,13 +22,13 @@ _FIRMWARE_ALONE: Final = (
 )
 
 
-def verify(kind: Hardware, quoted: Quoted, given: VerifierContext) -> Verdict:
+def verify(kind: Hardware, quoted: HardwareEvidence, given: VerifierContext) -> EvidenceVerdict:
     """Verify evidence of one kind. Bad bytes never raise: they give a line of tier 0."""
     verifier = import_module(f"comity.attestation.evidence.{_MODULES[kind]}")
-    verdict = Verdict()
+    verdict = EvidenceVerdict()
     try:
         verifier.verify(quoted, given, verdict)
-    except UnsoundError as error:
+    except InvalidEvidenceError as error:
         verdict.lines.append(error.line)
     except (ValueError, LookupError, TypeError, ArithmeticError) as error:
         # No input is known to get here. A mistake in a parser must not let one member stop the voters.

@@ -77,7 +77,7 @@ def parse_verifier(text: str) -> Verifier:
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class SignatureLine:
     """One signature of a note."""
 
     name: str
@@ -93,16 +93,16 @@ class Line:
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class SignedNote:
     """A text with signatures, which are not verified yet."""
 
     text: str
-    lines: tuple[Line, ...]
+    lines: tuple[SignatureLine, ...]
 
     def encoded(self) -> bytes:
         return f"{self.text}\n{''.join(map(str, self.lines))}".encode()
 
-    def _line_of(self, verifier: Verifier, key_type: int) -> Line | None:
+    def _line_of(self, verifier: Verifier, key_type: int) -> SignatureLine | None:
         """Only the first line that names a key counts, as in Go's reader. So a key costs one verification."""
         return next((line for line in self.lines if verifier.type == key_type and line.is_by(verifier)), None)
 
@@ -110,7 +110,7 @@ class Note:
         line = self._line_of(verifier, SIGNS)
         return line is not None and verify_signature(verifier.key, self.text.encode(), line.signature)
 
-    def cosignature(self, verifier: Verifier) -> tuple[int, Line] | None:
+    def cosignature(self, verifier: Verifier) -> tuple[int, SignatureLine] | None:
         """The time and the line of a key's cosignature, if it is valid. It covers neither the key's name nor its ID."""
         if (line := self._line_of(verifier, COSIGNS)) is None:
             return None
@@ -120,15 +120,15 @@ class Note:
         )
         return (at, line) if is_valid else None
 
-    def with_lines(self, *lines: Line) -> Note:
+    def with_lines(self, *lines: SignatureLine) -> SignedNote:
         """The note with further signatures, of keys that have none on it yet, up to `NOTE_LINES_MAX`."""
-        by_key: dict[tuple[str, bytes], Line] = {}
+        by_key: dict[tuple[str, bytes], SignatureLine] = {}
         for line in (*self.lines, *lines):
             by_key.setdefault((line.name, line.key_id), line)
         return replace(self, lines=tuple(by_key.values())[:NOTE_LINES_MAX])
 
 
-def parse_note(data: bytes) -> Note:
+def parse_note(data: bytes) -> SignedNote:
     """Raises: DecodeError: the bytes are not a signed note, or are over its limits."""
     if len(data) > NOTE_BYTES_MAX:
         raise DecodeError(f"a signed note must be at most {NOTE_BYTES_MAX} bytes")
@@ -144,7 +144,9 @@ def parse_note(data: bytes) -> Note:
         raise DecodeError(
             f"a signed note can have at most {NOTE_LINES_MAX} signatures, each preceded by its key ID"
         )
-    return Note(f"{text}\n", tuple(Line(name, v[:_KEY_ID_BYTES], v[_KEY_ID_BYTES:]) for name, v in values))
+    return SignedNote(
+        f"{text}\n", tuple(SignatureLine(name, v[:_KEY_ID_BYTES], v[_KEY_ID_BYTES:]) for name, v in values)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +161,7 @@ class Checkpoint:
         return f"{self.origin}\n{self.size}\n{to_base64(self.root)}\n"
 
 
-def checkpoint_of(note: Note) -> Checkpoint:
+def checkpoint_of(note: SignedNote) -> Checkpoint:
     """Raises: DecodeError: the text of the note is not a checkpoint."""
     match = _CHECKPOINT.fullmatch(note.text)
     if match is None or int(match[2]) > INT_MAX:
@@ -170,14 +172,16 @@ def checkpoint_of(note: Note) -> Checkpoint:
     return Checkpoint(match[1], int(match[2]), from_base64(match[3], DIGEST_BYTES))
 
 
-def sign_note(text: str, name: str, signer: Signer) -> Note:
-    return Note(text, (Line(name, Verifier(name, SIGNS, signer.public).id, signer.sign(text.encode())),))
+def sign_note(text: str, name: str, signer: Signer) -> SignedNote:
+    return SignedNote(
+        text, (SignatureLine(name, Verifier(name, SIGNS, signer.public).id, signer.sign(text.encode())),)
+    )
 
 
-def cosign(note: Note, name: str, signer: Signer, now: int) -> Line:
+def cosign(note: SignedNote, name: str, signer: Signer, now: int) -> SignatureLine:
     """The statement that a note has the largest tree of its log that the signer has seen by now."""
     signature = now.to_bytes(_TIME_BYTES) + signer.sign(_cosignature_message(note.text, now))
-    return Line(name, Verifier(name, COSIGNS, signer.public).id, signature)
+    return SignatureLine(name, Verifier(name, COSIGNS, signer.public).id, signature)
 
 
 def _cosignature_message(text: str, at: int) -> bytes:

@@ -15,7 +15,7 @@ from comity.attestation.logs.notes import (
     COSIGNS,
     SIGNS,
     Checkpoint,
-    Note,
+    SignedNote,
     Verifier,
     checkpoint_of,
     parse_note,
@@ -59,7 +59,7 @@ class SignedCheckpoint:
     """A checkpoint with the valid signature of the node whose log it is. `note` has no other signature."""
 
     checkpoint: Checkpoint
-    note: Note
+    note: SignedNote
     certificate: NodeCertificate
 
 
@@ -77,7 +77,7 @@ def signed_checkpoint(data: bytes, certificates: Iterable[NodeCertificate]) -> S
         signer = member_of(certificate.node)[:_MEMBER_CHARS], key_id(certificate.key).hex()[:_DIGITS]
         if signer == (named[1], named[3]):
             verifier = Verifier(checkpoint.origin, SIGNS, certificate.key)
-            alone = Note(note.text, tuple(line for line in note.lines if line.is_by(verifier))[:1])
+            alone = SignedNote(note.text, tuple(line for line in note.lines if line.is_by(verifier))[:1])
             if alone.is_signed_by(verifier):
                 return SignedCheckpoint(checkpoint, alone, certificate)
     return None

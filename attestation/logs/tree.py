@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 
 EMPTY: Final = sha256().digest()
 """The root of a tree without leaves."""
-HashOf: TypeAlias = Callable[[int, int], bytes]
+RangeHasher: TypeAlias = Callable[[int, int], bytes]
 """Returns the root over the leaves from one index to before another."""
 
 
@@ -28,7 +28,7 @@ def left_size(size: int) -> int:
     return 1 << (size - 1).bit_length() - 1
 
 
-class GrowingTree:
+class IncrementalMerkleTree:
     """The root over leaves that come one by one. It keeps one hash for each bit of its size."""
 
     def __init__(self, leaves: Iterable[bytes] = ()) -> None:
@@ -81,7 +81,7 @@ def _descent(index: int, size: int, *, to_leaf: bool) -> tuple[int, list[tuple[i
     return first, beside[::-1]
 
 
-def inclusion_proof(index: int, size: int, hash_of: HashOf) -> list[bytes]:
+def inclusion_proof(index: int, size: int, hash_of: RangeHasher) -> list[bytes]:
     """The proof that a tree has a leaf at an index below its size."""
     return [hash_of(*span) for span in _descent(index, size, to_leaf=True)[1]]
 
@@ -95,7 +95,7 @@ def is_included(hashed_leaf: bytes, index: int, size: int, proof: Sequence[bytes
     return hashed_leaf == root
 
 
-def consistency_proof(old: int, size: int, hash_of: HashOf) -> list[bytes]:
+def consistency_proof(old: int, size: int, hash_of: RangeHasher) -> list[bytes]:
     """The proof that a tree continues the tree over its first `old` leaves."""
     if not 0 < old < size:
         return []

@@ -14,7 +14,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.logs.notes import NUMBER, Checkpoint, from_base64, to_base64
 from comity.attestation.logs.origins import SignedCheckpoint, signed_checkpoint
 from comity.attestation.logs.tree import EMPTY, is_consistent, roots_by
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
@@ -27,7 +27,7 @@ _REQUEST: Final = re.compile(rf"old {NUMBER}\n((?:[!-~]{{44}}\n){{0,{_HASHES_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class AddCheckpoint:
+class AddCheckpointRequest:
     """The request to cosign a note, with the proof that its tree continues the one of the size `old`."""
 
     old: int
@@ -39,7 +39,7 @@ class AddCheckpoint:
         return "".join(f"{line}\n" for line in lines).encode() + self.note
 
 
-def parse_request(data: bytes) -> AddCheckpoint:
+def parse_request(data: bytes) -> AddCheckpointRequest:
     """Raises: DecodeError: the bytes are not the body of `add-checkpoint`."""
     match = _REQUEST.match(data)
     if match is None:
@@ -48,10 +48,10 @@ def parse_request(data: bytes) -> AddCheckpoint:
             " signed note (the log checkpoint that the witness is asked to cosign)"
         )
     proof = tuple(from_base64(line, DIGEST_BYTES) for line in match[2].decode().split())
-    return AddCheckpoint(int(match[1]), proof, data[match.end() :])
+    return AddCheckpointRequest(int(match[1]), proof, data[match.end() :])
 
 
-def continues(held: Checkpoint | None, request: AddCheckpoint, new: Checkpoint) -> bool:
+def continues(held: Checkpoint | None, request: AddCheckpointRequest, new: Checkpoint) -> bool:
     """Whether a witness may cosign a checkpoint. `held` is the newest one of that log that it has cosigned."""
     size, root = (held.size, held.root) if held is not None else (0, EMPTY)
     return request.old == size and is_consistent(size, new.size, request.proof, root, new.root)
@@ -59,7 +59,7 @@ def continues(held: Checkpoint | None, request: AddCheckpoint, new: Checkpoint) 
 
 def two_histories(
     held: SignedCheckpoint, new: SignedCheckpoint, proof: Sequence[bytes] = (), old_root: bytes = b""
-) -> Misbehaviour | None:
+) -> MisbehaviorProof | None:
     """The proof that two checkpoints of one log give two roots for the size of the first; None if they do not.
 
     Args:
@@ -72,12 +72,12 @@ def two_histories(
     roots = roots_by(one.size, other.size, proof, old_root) if len(proof) < _HASHES_MAX else None
     if roots is None or one.origin != other.origin or roots[1] != other.root or roots[0] == one.root:
         return None
-    shown = AddCheckpoint(one.size, (roots[0], *proof), new.note.encoded())
-    return Misbehaviour(salt=NO_SALT, rule=TWO_HISTORIES, records=(held.note.encoded(), shown.encoded()))
+    shown = AddCheckpointRequest(one.size, (roots[0], *proof), new.note.encoded())
+    return MisbehaviorProof(salt=NO_SALT, rule=TWO_HISTORIES, records=(held.note.encoded(), shown.encoded()))
 
 
 def with_two_histories(
-    body: Misbehaviour, certificates: Sequence[NodeCertificate]
+    body: MisbehaviorProof, certificates: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
     """The first checkpoint of a proof of two histories; None if the body proves no such thing.
 

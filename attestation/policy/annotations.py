@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from comity.attestation.policy.cedar_errors import LocatedProblem, nearest
 from comity.attestation.policy.nesting_guard import RuleStatement
-from comity.protocol.bodies.outcome import Mode, Need, Obligation, Parameter
+from comity.protocol.bodies.outcome import Need, Obligation, OutcomeKind, Parameter
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX
 from comity.protocol.serialization.name_escaping import column_in_term
@@ -36,17 +36,17 @@ _INTEGER_CHARS_MAX: Final = len(str(INT_MIN))
 
 
 @dataclass(frozen=True, slots=True)
-class Effects:
+class RuleEffects:
     """The effects of a satisfied rule on the outcome. `mode` is *execute* for a permit."""
 
-    mode: Mode = Mode.EXECUTE
+    mode: OutcomeKind = OutcomeKind.EXECUTE
     reason: str = ""
     needs: tuple[Need, ...] = ()
     obliges: tuple[Obligation, ...] = ()
 
 
 @dataclass(slots=True)
-class Annotations:
+class AnnotationParser:
     """The annotations of one rule, being checked.
 
     Attributes:
@@ -75,7 +75,7 @@ class Annotations:
         taken.add(value)
         return value
 
-    def effects(self, effect: str) -> Effects:
+    def effects(self, effect: str) -> RuleEffects:
         """The effects of the rule. They are valid only if no problem was found."""
         for name in self.given:
             if name not in ANNOTATIONS:
@@ -88,16 +88,16 @@ class Annotations:
                     self._add_problem(
                         name, "annotation_unwanted", f"`@{name}` is not allowed on a permit rule"
                     )
-            return Effects()
+            return RuleEffects()
         mode, reason = self._mode(), self._reason()
         if mode is None:
-            return Effects()
+            return RuleEffects()
         needs = (
             self._terms("needs", "a defer rule")
-            if mode is Mode.DEFER
+            if mode is OutcomeKind.DEFER
             else self._reject_if_given("needs", "a defer rule")
         )
-        return Effects(
+        return RuleEffects(
             mode=mode,
             reason=reason,
             needs=tuple(Need(code=code, parameters=parameters) for code, parameters in needs),
@@ -115,7 +115,7 @@ class Annotations:
             token = annotation.value or annotation.name
         self.problems.append((token, code, message, hint))
 
-    def _mode(self) -> Mode | None:
+    def _mode(self) -> OutcomeKind | None:
         value = self.given.get("mode")
         choice = " | ".join(MODES)
         if value is None:
@@ -131,7 +131,7 @@ class Annotations:
                 "mode", "mode_unknown", f"unknown mode `{value}`", nearest(value, MODES) or choice
             )
             return None
-        return Mode(value)
+        return OutcomeKind(value)
 
     def _reason(self) -> str:
         value = self.given.get("reason")
@@ -147,8 +147,8 @@ class Annotations:
             self._add_problem("reason", "reason_malformed", what)
         return value
 
-    def _obliges(self, mode: Mode) -> tuple[Obligation, ...]:
-        if mode is not Mode.RESTRICT:
+    def _obliges(self, mode: OutcomeKind) -> tuple[Obligation, ...]:
+        if mode is not OutcomeKind.RESTRICT:
             self._reject_if_given("obliges", "a restrict rule")
             return ()
         if len(self.actions) != 1:

@@ -23,7 +23,7 @@ from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.serialization.name_escaping import AssetName, parts_of
 
-Key: TypeAlias = tuple[str | int, ...]
+PolicyPath: TypeAlias = tuple[str | int, ...]
 
 _NEAR: Final = 0.75
 """How alike a column's name and a misspelling of it are, by difflib's ratio."""
@@ -32,10 +32,10 @@ _NAMED_MAX: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
+class ClassificationWarning:
     """One statement of a policy that has no effect. `key` is its place, such as `("assets", 0, "pattern")`."""
 
-    key: Key
+    key: PolicyPath
     code: str
     message: str
     hint: str = ""
@@ -43,7 +43,7 @@ class Doubt:
 
 def classification_doubts(
     policy: Policy, namespaces: Collection[str] | None = None, others: Iterable[Policy] = ()
-) -> list[Doubt]:
+) -> list[ClassificationWarning]:
     """Entries of a policy that can never apply, in their order, and classes that are probably misspelt.
 
     Args:
@@ -51,7 +51,7 @@ def classification_doubts(
         others: the other policies of the same epoch.
     """
     known = None if namespaces is None else frozenset(namespaces)
-    earlier, doubts = _Earlier(), list[Doubt]()
+    earlier, doubts = _PrecedingEntries(), list[ClassificationWarning]()
     for index, rule in enumerate(policy.assets):
         doubt = _unmatched_doubt(index, rule.pattern, known) or _shadowed_doubt(index, earlier, rule, known)
         earlier.add(index, rule)
@@ -67,7 +67,9 @@ def classification_doubts(
 # Patterns
 
 
-def _unmatched_doubt(index: int, pattern: str, namespaces: frozenset[str] | None) -> Doubt | None:
+def _unmatched_doubt(
+    index: int, pattern: str, namespaces: frozenset[str] | None
+) -> ClassificationWarning | None:
     """A pattern that matches no asset of any member."""
     name = AssetName.of_id(pattern)
     domain, has_path, dotted = name.member, "/" in pattern, "." in name.member
@@ -99,12 +101,12 @@ def _unmatched_doubt(index: int, pattern: str, namespaces: frozenset[str] | None
         if hint
         else f"the members' namespaces are {_listed(sorted(namespaces or ()))}"
     )
-    return Doubt(("assets", index, "pattern"), "pattern_unmatched", message, advice)
+    return ClassificationWarning(("assets", index, "pattern"), "pattern_unmatched", message, advice)
 
 
 def _shadowed_doubt(
-    index: int, earlier: _Earlier, rule: AssetRule, namespaces: frozenset[str] | None
-) -> Doubt | None:
+    index: int, earlier: _PrecedingEntries, rule: AssetRule, namespaces: frozenset[str] | None
+) -> ClassificationWarning | None:
     """A pattern behind others that match all its assets, if their entries have another content."""
     name = AssetName.of_id(rule.pattern)
     wider = next((entry for entry in earlier.of(name.member, "*") if _covers(_path(entry), name.path)), None)
@@ -123,10 +125,10 @@ def _shadowed_doubt(
         if same
         else f"move the entry for {rule.pattern} up so that it comes first"
     )
-    return Doubt(("assets", index, "pattern"), "pattern_behind", message, hint)
+    return ClassificationWarning(("assets", index, "pattern"), "pattern_behind", message, hint)
 
 
-def _wider_for_each(earlier: _Earlier, domains: Iterable[str], path: str) -> list[AssetRule]:
+def _wider_for_each(earlier: _PrecedingEntries, domains: Iterable[str], path: str) -> list[AssetRule]:
     """For each domain, the earlier entry that applies to a path, by a wider path. Empty if a domain has no such entry.
 
     Entries with an equal path are left out, because they are not a mistake: the later entry is for members that join
@@ -142,7 +144,7 @@ def _wider_for_each(earlier: _Earlier, domains: Iterable[str], path: str) -> lis
     return holding
 
 
-class _Earlier:
+class _PrecedingEntries:
     """The entries before the current one, by the domain that their patterns begin with."""
 
     def __init__(self) -> None:
@@ -177,7 +179,7 @@ def _entry_content(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
 # Columns
 
 
-def _column_doubts(index: int, rule: AssetRule) -> Iterator[Doubt]:
+def _column_doubts(index: int, rule: AssetRule) -> Iterator[ClassificationWarning]:
     """Columns that are classed twice, and names that were meant as patterns."""
     classes: dict[str, str] = {}
     for column in rule.columns:
@@ -187,7 +189,7 @@ def _column_doubts(index: int, rule: AssetRule) -> Iterator[Doubt]:
                 f"the column {column.name} of {rule.pattern} is listed twice, and its class will be"
                 f" {column.column_class}, not {before}"
             )
-            yield Doubt(
+            yield ClassificationWarning(
                 ("assets", index, "columns"), "column_twice", message, "remove one of the two entries"
             )
         classes[column.name] = column.column_class
@@ -195,13 +197,17 @@ def _column_doubts(index: int, rule: AssetRule) -> Iterator[Doubt]:
         if name.startswith("*") or name.endswith("*"):
             message = f"{name} in {rule.pattern} is treated as a literal column name"
             hint = "list each column, or use `column_classes`, which supports wildcards"
-            yield Doubt(("assets", index, "columns"), "column_wildcard", message, hint)
+            yield ClassificationWarning(("assets", index, "columns"), "column_wildcard", message, hint)
     if rule.rows_by and classes and rule.rows_by not in classes:
         message = f"the column {rule.rows_by} is not listed for {rule.pattern}"
-        yield Doubt(("assets", index, "rows_by"), "unknown_column", message, _hint(rule.rows_by, classes))
+        yield ClassificationWarning(
+            ("assets", index, "rows_by"), "unknown_column", message, _hint(rule.rows_by, classes)
+        )
 
 
-def _class_doubts(policy: Policy, policies: Iterable[Policy], rules: list[AssetRule]) -> Iterator[Doubt]:
+def _class_doubts(
+    policy: Policy, policies: Iterable[Policy], rules: list[AssetRule]
+) -> Iterator[ClassificationWarning]:
     """Classes that no rule names, and that are nearly one that a rule or another entry names."""
     named = {name for bundle in policies for name in names_in_rules(bundle.rules, "data class")}
     used = [above for rule in rules for above in classes_above([rule.data_class], {})]
@@ -213,19 +219,23 @@ def _class_doubts(policy: Policy, policies: Iterable[Policy], rules: list[AssetR
         if wrong:
             meant = data[wrong] + rule.data_class[len(wrong) :]
             message = f"no rule refers to {rule.data_class}, the data class of {rule.pattern}"
-            yield Doubt(("assets", index, "data_class"), "unknown_class", message, f"did you mean {meant}?")
+            yield ClassificationWarning(
+                ("assets", index, "data_class"), "unknown_class", message, f"did you mean {meant}?"
+            )
         for column in rule.columns:
             if column.column_class in columns:
                 message = (
                     f"no rule refers to {column.column_class}, the class of this column in {rule.pattern}"
                 )
                 hint = f"did you mean {columns[column.column_class]}?"
-                yield Doubt(("assets", index, "columns", column.name), "unknown_class", message, hint)
+                yield ClassificationWarning(
+                    ("assets", index, "columns", column.name), "unknown_class", message, hint
+                )
         for name in sorted({column.column_class for column in rule.column_classes} & columns.keys()):
             message = (
                 f"no rule refers to the class {name}, which is used in the column_classes of {rule.pattern}"
             )
-            yield Doubt(
+            yield ClassificationWarning(
                 ("assets", index, "pattern"), "unknown_class", message, f"did you mean {columns[name]}?"
             )
 
@@ -258,7 +268,7 @@ def _spellings(name: str, least: int) -> Iterator[str]:
         yield from (name[:place] + name[place + 1 :] for place in range(*word.span()))
 
 
-def _purpose_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
+def _purpose_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
     """Columns of purposes that no asset has. An asset without listed columns may have any."""
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
     whole = bool(rules) and all(rule.columns for rule in rules)
@@ -266,20 +276,24 @@ def _purpose_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
         for name in purpose.columns:
             if name not in known and (whole or _near(name, known)):
                 message = f"the column {name} is not listed for any asset"
-                yield Doubt(("purposes", index, "columns"), "unknown_column", message, _hint(name, known))
+                yield ClassificationWarning(
+                    ("purposes", index, "columns"), "unknown_column", message, _hint(name, known)
+                )
 
 
-def _release_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
+def _release_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
     """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
     classes = sorted({rule.data_class for rule in rules})
     for wanted in (seal for seal in policy.sealed if not any(class_within(name, seal) for name in classes)):
         message = f"no asset has the data class {wanted}, so this entry does not seal anything"
-        yield Doubt(("sealed",), "unknown_class", message, nearest(wanted, classes))
+        yield ClassificationWarning(("sealed",), "unknown_class", message, nearest(wanted, classes))
     for index, release in enumerate(policy.releases):
         wanted = release.data_class
         if not any(class_within(name, wanted) or class_within(wanted, name) for name in classes):
             message = f"no asset has the data class {wanted}"
-            yield Doubt(("releases", index, "data_class"), "unknown_class", message, nearest(wanted, classes))
+            yield ClassificationWarning(
+                ("releases", index, "data_class"), "unknown_class", message, nearest(wanted, classes)
+            )
         for before in policy.releases[:index]:
             everybody = EVERYBODY in before.recipients or set(release.recipients) <= set(before.recipients)
             if everybody and class_within(wanted, before.data_class):
@@ -287,7 +301,7 @@ def _release_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
                     f"this release of {wanted} never applies, because an earlier release of"
                     f" {before.data_class} takes precedence"
                 )
-                yield Doubt(
+                yield ClassificationWarning(
                     ("releases", index, "data_class"),
                     "release_behind",
                     message,

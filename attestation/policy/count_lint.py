@@ -16,16 +16,16 @@ from dataclasses import dataclass, replace
 from typing import Final
 from unicodedata import combining, normalize
 
-from comity.attestation.policy.nesting_guard import LintProblem, Positions
+from comity.attestation.policy.nesting_guard import LineIndex, LintProblem
 from comity.attestation.policy.rules import ParsedRule, ParsedRules, examine
-from comity.attestation.policy.satisfiability import Premises, possible_from
+from comity.attestation.policy.satisfiability import RequestAssumptions, possible_from
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.bodies.outcome import Obligation, Parameter
 from comity.protocol.decision_inputs.value_obligations import LISTS, VALUE_OBLIGATIONS, columns_of
 from comity.protocol.serialization.name_escaping import column_as_written, column_in_term, column_spelled
 
-DoubtText = tuple[str, str, str]
+LintMessage = tuple[str, str, str]
 """Code, message and hint."""
 
 MIN_COUNT: Final = "min_count"
@@ -129,7 +129,7 @@ def _grouping(obligation: Obligation) -> list[str]:
 
 def count_doubt(
     obligation: Obligation, counting: Iterable[str], compared: Collection[str]
-) -> DoubtText | None:
+) -> LintMessage | None:
     """Code, message and hint if a table has a count that no rule compares, so that it can stand for few persons.
 
     Args:
@@ -150,7 +150,7 @@ def count_doubt(
 
 def person_doubt(
     obligation: Obligation, together: Sequence[Obligation], columns: Mapping[str, str]
-) -> DoubtText | None:
+) -> LintMessage | None:
     """Code, message and hint if rows are counted in a table that has a column of persons, and no rule counts these.
 
     Args:
@@ -203,7 +203,7 @@ def obligations_of(text: str, names: PolicyNames) -> tuple[RuleObligation, ...]:
 
 def obliged(written: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleObligation]:
     """The obligations of valid rules, by the entries that they can apply to."""
-    premises = Premises("materialize", names=names)
+    premises = RequestAssumptions("materialize", names=names)
     for rule in written:
         for obligation in rule.rule.effects.obliges:
             if names.assets is None:
@@ -237,8 +237,8 @@ def obligation_doubts(examined: ParsedRules, names: PolicyNames) -> Iterator[Lin
 
 def first_problems(
     duties: Iterable[RuleObligation],
-    doubts_of: Callable[[RuleObligation], Iterable[DoubtText]],
-    positions: Positions,
+    doubts_of: Callable[[RuleObligation], Iterable[LintMessage]],
+    positions: LineIndex,
 ) -> Iterator[LintProblem]:
     """The first doubt with each code about each rule, as an error at the rule's `@obliges`."""
     reported: set[tuple[str, str]] = set()
@@ -250,7 +250,7 @@ def first_problems(
                 yield positions.problem(annotations["obliges"].offset, code, message, hint)
 
 
-def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[DoubtText]:
+def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[LintMessage]:
     if duty.entry is None or duty.obligation.code in VALUE_OBLIGATIONS:
         return
     position, entry = duty.entry

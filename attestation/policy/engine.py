@@ -24,16 +24,16 @@ import msgspec
 from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.nesting_guard import EngineError, adopt_deep_stack, engine_call, on_deep_stack
 from comity.attestation.policy.obligation_columns import with_columns
-from comity.attestation.policy.rules import Action, CompiledRules, Rule, Slice
-from comity.protocol.bodies.execution import ColumnNote
+from comity.attestation.policy.rules import Action, ActionRules, CompiledRules, Rule
+from comity.protocol.bodies.execution import ColumnAnnotation
 from comity.protocol.bodies.governance import Export
 from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
-    Mode,
     Need,
     Obligation,
     Outcome,
+    OutcomeKind,
     Parameter,
     full_extent,
     normal,
@@ -271,7 +271,7 @@ class PolicyRequest:
     undeclared: tuple[ColumnFacts, ...] = ()
     names_columns: bool = False
     export: Export | None = None
-    notes: tuple[ColumnNote, ...] = ()
+    notes: tuple[ColumnAnnotation, ...] = ()
 
     def __post_init__(self) -> None:
         _check_names("name", (self.subject, self.member, self.asset, self.writer, self.realm, self.rows_by))
@@ -310,7 +310,7 @@ def evaluate(rules: CompiledRules, request: PolicyRequest) -> Outcome | PolicyFa
     evaluation takes some 0.3 ms, so a dry run can repeat it with assumed facts.
     """
     try:
-        return on_deep_stack(lambda: engine_call(lambda: _Evaluation(rules, request).outcome()))
+        return on_deep_stack(lambda: engine_call(lambda: _RuleEvaluator(rules, request).outcome()))
     except EngineError as exc:
         return PolicyFault(exc.code, exc.detail)
 
@@ -415,10 +415,10 @@ def engine_problem(release: str) -> EngineError | None:
 
 
 @dataclass(slots=True)
-class _Findings:
+class _OutcomeBuilder:
     """Collects the effects of the satisfied rules on the outcome."""
 
-    mode: Mode = Mode.EXECUTE
+    mode: OutcomeKind = OutcomeKind.EXECUTE
     rules: dict[str, tuple[Rule, set[int]]] = field(default_factory=dict[str, tuple[Rule, set[int]]])
     uncovered: set[int] = field(default_factory=set[int])
     excluded: set[int] = field(default_factory=set[int])
@@ -426,7 +426,7 @@ class _Findings:
     obligations: list[Obligation] = field(default_factory=list[Obligation])
     causes: list[Cause] = field(default_factory=list[Cause])
 
-    def lower(self, mode: Mode) -> None:
+    def lower(self, mode: OutcomeKind) -> None:
         if mode.rank < self.mode.rank:
             self.mode = mode
 
@@ -446,7 +446,7 @@ def _names_that_fit(names: list[str], chars_max: int) -> list[str]:
     return names[: sum(end <= chars_max + 1 for end in ends)]
 
 
-class _Evaluation:
+class _RuleEvaluator:
     """One evaluation. Runs on a deep stack."""
 
     def __init__(self, rules: CompiledRules, request: PolicyRequest) -> None:
@@ -486,26 +486,26 @@ class _Evaluation:
         if count > COLUMN_GROUPS_MAX:
             parameters: dict[str, Parameter] = {"groups": count, "groups_max": COLUMN_GROUPS_MAX}
             cause = Cause(code="column_groups_many", parameters=parameters)
-            return Outcome(mode=Mode.REFUSE, extent=self._full, causes=(cause,))
-        findings = _Findings()
+            return Outcome(mode=OutcomeKind.REFUSE, extent=self._full, causes=(cause,))
+        findings = _OutcomeBuilder()
         self._judge_whole(findings)
         if self._groups:
             self._judge_columns(findings)
         self._apply_list(findings)
         return self._conclude(findings)
 
-    def _judge_whole(self, findings: _Findings) -> None:
+    def _judge_whole(self, findings: _OutcomeBuilder) -> None:
         asset = self._request.asset if "Asset" in self._rules.named else ""
         (satisfied,) = self._satisfied(self._rules.materialize, "materialize", (asset,))
         if not any(rule.effect == "permit" for rule in satisfied):
-            findings.lower(Mode.REFUSE)
+            findings.lower(OutcomeKind.REFUSE)
             findings.causes.append(Cause(code="no_authority"))
         for rule in satisfied:
             if rule.effect == "forbid":
                 findings.add(rule, ())
                 self._oblige(rule, findings)
 
-    def _judge_columns(self, findings: _Findings) -> None:
+    def _judge_columns(self, findings: _OutcomeBuilder) -> None:
         columns = tuple(map(str, range(len(self._groups))))
         answers = self._satisfied(self._rules.include, "include", columns)
         for (group, indices), satisfied in zip(self._groups.items(), answers, strict=True):
@@ -518,8 +518,8 @@ class _Evaluation:
                 if rule.effect == "forbid":
                     self._forbid(rule, indices, findings)
 
-    def _forbid(self, rule: Rule, indices: list[int], findings: _Findings) -> None:
-        if rule.effects.mode is not Mode.RESTRICT:
+    def _forbid(self, rule: Rule, indices: list[int], findings: _OutcomeBuilder) -> None:
+        if rule.effects.mode is not OutcomeKind.RESTRICT:
             findings.add(rule, indices)
             return
         export = self._request.export
@@ -530,7 +530,7 @@ class _Evaluation:
             findings.add(rule, indices)
             findings.excluded.update(indices)
 
-    def _apply_list(self, findings: _Findings) -> None:
+    def _apply_list(self, findings: _OutcomeBuilder) -> None:
         """Withhold the columns that an export does not list, and the personal ones that none of its lines decides."""
         export = self._request.export
         if export is None:
@@ -538,7 +538,7 @@ class _Evaluation:
         if export.any_column:
             return
         lines, columns = lines_of(export), dict(enumerate(self._request.columns))
-        findings.lower(Mode.RESTRICT)
+        findings.lower(OutcomeKind.RESTRICT)
         findings.causes.append(
             Cause(code="columns_listed") if export.columns else Cause(code="columns_unlisted")
         )
@@ -553,7 +553,7 @@ class _Evaluation:
             findings.excluded.update(personal)
             findings.causes.append(Cause(code="personal_kept", parameters={"columns": ",".join(names)}))
 
-    def _oblige(self, rule: Rule, findings: _Findings) -> None:
+    def _oblige(self, rule: Rule, findings: _OutcomeBuilder) -> None:
         for obligation in rule.effects.obliges:
             if self._request.names_columns and obligation.code in VALUE_OBLIGATIONS:
                 findings.obligations += with_columns(
@@ -566,10 +566,10 @@ class _Evaluation:
                 findings.obligations.append(Obligation(code=obligation.code, parameters=parameters))
             else:
                 # Without a column that partitions the rows nobody can meet the obligation, so nothing is written.
-                findings.lower(Mode.REFUSE)
+                findings.lower(OutcomeKind.REFUSE)
                 findings.causes.append(Cause(code="rows_by_missing", rule=rule.id))
 
-    def _conclude(self, findings: _Findings) -> Outcome:
+    def _conclude(self, findings: _OutcomeBuilder) -> Outcome:
         causes = findings.causes
         if findings.uncovered:
             causes.append(Cause(code="no_authority", parameters=self._parameters(findings.uncovered, "")))
@@ -580,7 +580,7 @@ class _Evaluation:
         if findings.excluded:
             kept = set(range(len(self._request.columns))) - findings.excluded
             extent = Extent(items=extent.items, columns=ranges_of(kept))
-            findings.lower(Mode.RESTRICT)
+            findings.lower(OutcomeKind.RESTRICT)
             findings.obligations += [
                 Obligation(code=WITHOUT_CLASS, parameters={"class": self._columns[index].followed[0][0]})
                 for index in findings.excluded
@@ -615,7 +615,7 @@ class _Evaluation:
         return {name: value for name, value in parameters.items() if value}
 
     def _satisfied(
-        self, part: Slice, action: Action, resources: tuple[str, ...]
+        self, part: ActionRules, action: Action, resources: tuple[str, ...]
     ) -> tuple[tuple[Rule, ...], ...]:
         """The rules that each of the resources satisfies."""
         if part.policies is None:
@@ -634,7 +634,7 @@ class _Evaluation:
 
 @functools.lru_cache(maxsize=ANSWERS_KEPT_MAX)
 def _satisfied(
-    part: Slice, action: Action, subject: str, resources: tuple[str, ...], context: str, entities: str
+    part: ActionRules, action: Action, subject: str, resources: tuple[str, ...], context: str, entities: str
 ) -> tuple[tuple[Rule, ...], ...]:
     """Ask the engine. The arguments are all that it is told, so equal arguments have equal answers."""
     kind = "Asset" if action == "materialize" else "Column"
@@ -655,7 +655,7 @@ def _satisfied(
     return tuple(_rules_in_answer(part, answer) for answer in answers)
 
 
-def _rules_in_answer(part: Slice, answer: Any) -> tuple[Rule, ...]:
+def _rules_in_answer(part: ActionRules, answer: Any) -> tuple[Rule, ...]:
     """The rules that an `AuthzResult` names, in the order of the text. The order in the result changes between runs."""
     diagnostics = answer.diagnostics
     if diagnostics.errors:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from comity.protocol.bodies.execution import ColumnNote
+from comity.protocol.bodies.execution import ColumnAnnotation
 from comity.protocol.bodies.governance import Export
 from comity.protocol.decision_inputs.column_classes import folded
 
@@ -21,7 +21,7 @@ EXPORTS_KEPT_MAX: Final = 1_024
 
 
 @dataclass(frozen=True, slots=True)
-class ExportLines:
+class ExportSettings:
     """The lines of an export, by the folded names of their columns."""
 
     export: Export
@@ -33,7 +33,7 @@ class ExportLines:
     def lists(self, column: str) -> bool:
         return self.export.any_column or folded(column) in self.columns
 
-    def replaces(self, column: str, classes: Collection[str], notes: Iterable[ColumnNote] = ()) -> bool:
+    def replaces(self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()) -> bool:
         """Whether a line replaces a column: by its name, by one of its classes, or as the copy of a replaced one."""
         if folded(column) in self.replaced:
             return True
@@ -46,12 +46,12 @@ class ExportLines:
         """Whether a line says what a column holds. Its values then change nothing."""
         return folded(column) in self.plain or folded(column) in self.personal
 
-    def decides(self, column: str, classes: Collection[str], notes: Iterable[ColumnNote] = ()) -> bool:
+    def decides(self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()) -> bool:
         """Whether a line lets a column leave although it has a class."""
         return self.exempts_from_search(column) or self.replaces(column, classes, notes)
 
 
 @lru_cache(maxsize=EXPORTS_KEPT_MAX)
-def lines_of(export: Export) -> ExportLines:
+def lines_of(export: Export) -> ExportSettings:
     names = (export.columns, export.plain, export.personal, export.replaced)
-    return ExportLines(export, *(frozenset(map(folded, columns)) for columns in names))
+    return ExportSettings(export, *(frozenset(map(folded, columns)) for columns in names))

@@ -17,11 +17,11 @@ from comity.attestation.policy.cedar_errors import nearest
 from comity.attestation.policy.count_lint import OBLIGATIONS, is_min_count, obligation_doubts
 from comity.attestation.policy.engine import classes_above
 from comity.attestation.policy.masking_lint import value_doubts
-from comity.attestation.policy.nesting_guard import PROBLEMS_MAX, LintProblem, Positions, Token
+from comity.attestation.policy.nesting_guard import PROBLEMS_MAX, LineIndex, LintProblem, Token
 from comity.attestation.policy.possible_values import BoolDomain, TextDomain
 from comity.attestation.policy.rules import ACTIONS, Action, ParsedRule, ParsedRules, examine
 from comity.attestation.policy.satisfiability import (
-    Premises,
+    RequestAssumptions,
     certain_from,
     constant,
     like_pattern,
@@ -38,19 +38,19 @@ from comity.attestation.policy.vocabulary import (
     REVIEW_FACTS,
     SETS,
     TEXTS,
-    Kind,
+    NameKind,
     PolicyNames,
     fits,
 )
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.bodies.outcome import Mode, Need
+from comity.protocol.bodies.outcome import Need, OutcomeKind
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
 from comity.protocol.serialization.name_escaping import column_as_written, column_in_term
 
 __all__ = ["LintProblem", "PolicyNames", "lint", "names_in_rules"]
 
-_Premises: TypeAlias = Mapping[Action, Premises]
+_Premises: TypeAlias = Mapping[Action, RequestAssumptions]
 
 
 def lint(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]:
@@ -61,9 +61,9 @@ def lint(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]
     """
     examined = examine(text)
     problems = list(examined.problems)
-    known = _Assumptions(names or PolicyNames())
+    known = _LintAssumptions(names or PolicyNames())
     for written in examined.written:
-        problems.extend(_Doubts(written, examined.positions, known).problems())
+        problems.extend(_RuleLinter(written, examined.positions, known).problems())
     if not examined.problems:
         problems.extend(_unpermitted(examined.written))
         problems.extend(_columns_optional(examined, known))
@@ -73,24 +73,26 @@ def lint(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]
     return tuple(sorted(set(problems)))[:PROBLEMS_MAX]
 
 
-def names_in_rules(text: str, kind: Kind) -> frozenset[str]:
+def names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
     """The names of one kind in the valid rules of a bundle.
 
     Raises:
         EngineError: `policy_stack_missing`.
     """
-    examined, known = examine(text), _Assumptions(PolicyNames())
-    words = (word for rule in examined.written for word in _Doubts(rule, examined.positions, known).words())
+    examined, known = examine(text), _LintAssumptions(PolicyNames())
+    words = (
+        word for rule in examined.written for word in _RuleLinter(rule, examined.positions, known).words()
+    )
     return frozenset(word.text for word in words if kind in word.kinds)
 
 
-class _Assumptions:
+class _LintAssumptions:
     """The assumptions about requests: by the language alone, and by the published names, too."""
 
     def __init__(self, names: PolicyNames) -> None:
         self.names = names
-        self.language: _Premises = {action: Premises(action) for action in ACTIONS}
-        self.published: _Premises = {action: Premises(action, names) for action in ACTIONS}
+        self.language: _Premises = {action: RequestAssumptions(action) for action in ACTIONS}
+        self.published: _Premises = {action: RequestAssumptions(action, names) for action in ACTIONS}
 
 
 # All rules together
@@ -106,7 +108,7 @@ def _unpermitted(written: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
             yield LintProblem(1, 1, f"{action}_unpermitted", what, "warning", hint)
 
 
-def _columns_optional(examined: ParsedRules, known: _Assumptions) -> Iterator[LintProblem]:
+def _columns_optional(examined: ParsedRules, known: _LintAssumptions) -> Iterator[LintProblem]:
     """Warn of the first rule on columns that an output escapes by declaring no columns.
 
     If a signed policy classes the columns of an asset, it refuses outputs without declared columns. Rules can refuse
@@ -149,7 +151,7 @@ def _listed_classes(asset: AssetRule) -> TextDomain:
     )
 
 
-def _nothing_left(examined: ParsedRules, known: _Assumptions) -> Iterator[LintProblem]:
+def _nothing_left(examined: ParsedRules, known: _LintAssumptions) -> Iterator[LintProblem]:
     """Warn of rules that together withhold every column of an asset, at the last of them.
 
     A rule counts only if no request for the column escapes it. A rule without any condition has its own warning.
@@ -158,7 +160,7 @@ def _nothing_left(examined: ParsedRules, known: _Assumptions) -> Iterator[LintPr
     rules = [
         parsed
         for parsed in examined.written
-        if parsed.rule.effects.mode is Mode.RESTRICT
+        if parsed.rule.effects.mode is OutcomeKind.RESTRICT
         and parsed.rule.actions == ("include",)
         and not parsed.rule.unconditional
     ]
@@ -200,19 +202,19 @@ def _is_on_columns(written: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class _Word:
+class _NameReference:
     """A name in a rule, of one of some `kinds`. `where` is its entity type, or the attribute it is compared with."""
 
     text: str
     token: Token
     where: str
-    kinds: tuple[Kind, ...]
+    kinds: tuple[NameKind, ...]
 
 
-class _Doubts:
+class _RuleLinter:
     """Finds the doubtful parts of one valid rule."""
 
-    def __init__(self, written: ParsedRule, positions: Positions, known: _Assumptions) -> None:
+    def __init__(self, written: ParsedRule, positions: LineIndex, known: _LintAssumptions) -> None:
         self._written = written
         self._positions = positions
         self._known = known
@@ -277,7 +279,7 @@ class _Doubts:
         for need in effects.needs:
             name = str(need.parameters.get("class", ""))
             if need.code == "approval" and (name or self._names.authority_classes is not None):
-                self._check_name(_Word(name, values["needs"], "class", ("authority class",)))
+                self._check_name(_NameReference(name, values["needs"], "class", ("authority class",)))
             if need.code == CODE_REVIEW:
                 self._check_review(need, values["needs"])
             fact = LIFTED_BY.get(need.code, "")
@@ -293,10 +295,10 @@ class _Doubts:
 
     def _check_review(self, need: Need, needs: Token) -> None:
         """Warn if the need of a review names something unknown, or if no review can lift the rule."""
-        kinds: Mapping[str, Kind] = {"class": "authority class", "member": "organization"}
+        kinds: Mapping[str, NameKind] = {"class": "authority class", "member": "organization"}
         for name, value in need.parameters.items():
             if name in kinds:
-                self._check_name(_Word(str(value), needs, "class", (kinds[name],)))
+                self._check_name(_NameReference(str(value), needs, "class", (kinds[name],)))
             else:
                 what = f"`{CODE_REVIEW}` has no parameter `{name}`"
                 self._warn(needs, "need_without_effect", what, nearest(name, kinds) or "class | member")
@@ -324,21 +326,21 @@ class _Doubts:
     def _check_refusal(self) -> None:
         """Warn of a rule that refuses every request, or every output with declared columns."""
         rule, effect = self._written.rule, self._written.statement.effect
-        if rule.effect == "permit" or not rule.unconditional or rule.effects.mode is Mode.DEFER:
+        if rule.effect == "permit" or not rule.unconditional or rule.effects.mode is OutcomeKind.DEFER:
             return
-        if rule.effects.mode is Mode.REFUSE and "materialize" in rule.actions:
+        if rule.effects.mode is OutcomeKind.REFUSE and "materialize" in rule.actions:
             self._warn(effect, "refuses_everything", "this rule refuses every step")
-        elif rule.effects.mode is Mode.REFUSE or rule.actions == ("include",):
+        elif rule.effects.mode is OutcomeKind.REFUSE or rule.actions == ("include",):
             what = "this rule refuses every output with declared columns"
             self._warn(effect, "refuses_everything", what, 'when { resource.column_class == "CLASS" }')
 
-    def words(self) -> Iterator[_Word]:
+    def words(self) -> Iterator[_NameReference]:
         """The names in the scope and in the conditions of the rule."""
         yield from self._scope_words()
         for condition in self._written.policy["conditions"]:
             yield from self._words_of(condition["body"])
 
-    def _scope_words(self) -> Iterator[_Word]:
+    def _scope_words(self) -> Iterator[_NameReference]:
         for _, _, entity in scope_entities(self._written.policy):
             yield _entity_word(entity, self._places.of_scope(entity["id"]))
 
@@ -347,7 +349,7 @@ class _Doubts:
         constants = [self._check_name(word) for word in self._words_of(atom)]
         return any([*constants, *(self._check_like(part) for part in parts(atom) if "like" in part)])
 
-    def _words_of(self, atom: Expression) -> Iterator[_Word]:
+    def _words_of(self, atom: Expression) -> Iterator[_NameReference]:
         for part in parts(atom):
             value: Any = part.get("Value")
             if "Value" in part and not isinstance(value, str | int) and value["__entity"]["type"] in ENTITIES:
@@ -357,13 +359,13 @@ class _Doubts:
                 sides = (below["left"], below["right"])
                 for one, other in (sides, sides[::-1]):
                     attributes = sorted(set(map(attribute, _value_expressions(one))) & KIND_OF.keys())
-                    kinds: tuple[Kind, ...] = tuple(dict.fromkeys(KIND_OF[name] for name in attributes))
+                    kinds: tuple[NameKind, ...] = tuple(dict.fromkeys(KIND_OF[name] for name in attributes))
                     if not attributes:
                         continue
                     for literal in _literals(other):
-                        yield _Word(literal["Value"], self._places.of(literal), attributes[0], kinds)
+                        yield _NameReference(literal["Value"], self._places.of(literal), attributes[0], kinds)
 
-    def _check_name(self, word: _Word) -> bool:
+    def _check_name(self, word: _NameReference) -> bool:
         """Warn of a name that nothing has. Returns whether nothing can have the name at all."""
         text, kinds = word.text, word.kinds
         if any(fits(kind, text) and self._names.has(kind, text) for kind in kinds):
@@ -388,7 +390,7 @@ class _Doubts:
         if name not in TEXTS:
             return False
         if None not in pattern:
-            return self._check_name(_Word(text, token, name, (TEXTS[name],)))
+            return self._check_name(_NameReference(text, token, name, (TEXTS[name],)))
         if constant(self._known.language["include"], part) is not False and not self._names.has_like(
             TEXTS[name], pattern
         ):
@@ -434,9 +436,9 @@ LIFTED_BY: Final[Mapping[str, str]] = {
 _COMPARED: Final = frozenset({"==", "!=", "contains", "containsAll", "containsAny"})
 
 
-def _entity_word(entity: Mapping[str, str], token: Token) -> _Word:
+def _entity_word(entity: Mapping[str, str], token: Token) -> _NameReference:
     kind = ENTITIES[entity["type"]]
-    return _Word(entity["id"], token, entity["type"], (kind,))
+    return _NameReference(entity["id"], token, entity["type"], (kind,))
 
 
 def _atoms(expression: Expression) -> Iterator[Expression]:

@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.attestation.policy.cedar_errors import nearest
 from comity.attestation.policy.count_lint import (
-    DoubtText,
+    LintMessage,
     RuleObligation,
     first_problems,
     obliged,
@@ -57,7 +57,7 @@ def value_doubts(examined: ParsedRules, names: PolicyNames) -> Iterator[LintProb
         yield problem if problem.code in _ERRORS else replace(problem, severity="warning")
 
 
-def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[DoubtText]:
+def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[LintMessage]:
     code, parameters = duty.obligation.code, duty.obligation.parameters
     try:
         _, amount = manner_of(code, parameters)
@@ -108,7 +108,7 @@ def columns_named(obligation: Obligation, entry: AssetRule | None) -> list[str]:
     return columns_of(parameters) or classed
 
 
-def _guessable_doubts(name: str, column_class: str) -> Iterator[DoubtText]:
+def _guessable_doubts(name: str, column_class: str) -> Iterator[LintMessage]:
     words = words_of(name)
     fitting = (how for pattern, how in _GUESSED.items() if any(re.fullmatch(pattern, word) for word in words))
     how = next(fitting, None) if words and words[-1] not in _NAMING_ONE else None

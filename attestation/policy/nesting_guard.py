@@ -114,7 +114,7 @@ class RuleStatement:
         return next((token for token in self.tokens if token.text in (word, f'"{word}"')), None)
 
 
-class Positions:
+class LineIndex:
     """Converts offsets in a text to line and column."""
 
     def __init__(self, text: str) -> None:
@@ -131,7 +131,7 @@ class RuleStatements:
 
     statements: tuple[RuleStatement, ...]
     problems: tuple[LintProblem, ...]
-    positions: Positions = field(repr=False)
+    positions: LineIndex = field(repr=False)
 
 
 class EngineError(ComityError):
@@ -174,7 +174,7 @@ _CLOSES: Final = {")": "(", "]": "[", "}": "{"}
 
 def read_statements(text: str) -> RuleStatements:
     """Cut a text into rules, within the bounds. Linear in the length; never raises."""
-    positions = Positions(text[: TEXT_BYTES_MAX + 1])
+    positions = LineIndex(text[: TEXT_BYTES_MAX + 1])
     if len(text) > TEXT_BYTES_MAX or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES_MAX:
         return _rejected_text(
             positions, 0, "text_too_long", f"the rules are larger than {TEXT_BYTES_MAX} bytes"
@@ -186,12 +186,12 @@ def read_statements(text: str) -> RuleStatements:
     return _split_into_rules(text, positions)
 
 
-def _rejected_text(positions: Positions, offset: int, code: str, message: str) -> RuleStatements:
+def _rejected_text(positions: LineIndex, offset: int, code: str, message: str) -> RuleStatements:
     return RuleStatements((), (positions.problem(offset, code, message),), positions)
 
 
 @dataclass(slots=True)
-class _Counts:
+class _RuleLimitChecker:
     """Counts the parts of one rule that have bounds."""
 
     tokens: list[Token] = field(default_factory=list[Token])
@@ -224,9 +224,9 @@ class _Counts:
         return None
 
 
-def _split_into_rules(text: str, positions: Positions) -> RuleStatements:
+def _split_into_rules(text: str, positions: LineIndex) -> RuleStatements:
     statements: list[RuleStatement] = []
-    rule = _Counts()
+    rule = _RuleLimitChecker()
     offset = 0
     while offset < len(text):
         match = _TOKEN.match(text, offset)
@@ -243,7 +243,7 @@ def _split_into_rules(text: str, positions: Positions) -> RuleStatements:
             return _rejected_text(positions, token.offset, *broken)
         if token.text == ";" and not rule.open:
             statements.append(_statement(text, rule.tokens))
-            rule = _Counts()
+            rule = _RuleLimitChecker()
             if len(statements) > RULES_MAX:
                 return _rejected_text(
                     positions, token.offset, "rules_many", f"too many rules (the limit is {RULES_MAX})"
@@ -279,25 +279,25 @@ def _statement(text: str, tokens: list[Token]) -> RuleStatement:
 
 
 @dataclass(slots=True)
-class _Job(Generic[T]):
+class _DeepStackJob(Generic[T]):
     call: Callable[[], T]
     done: threading.Lock
     result: T | None = None
     error: BaseException | None = None
 
 
-class _DeepStack:
+class _DeepStackWorker:
     """One thread, made when it is first needed, that runs one call after the other."""
 
     def __init__(self) -> None:
-        self._jobs: SimpleQueue[_Job[object]] = SimpleQueue()
+        self._jobs: SimpleQueue[_DeepStackJob[object]] = SimpleQueue()
         self._starting = threading.Lock()
         self._started = False
 
     def run(self, call: Callable[[], T]) -> T:
         if not self._started:
             self._start()
-        job: _Job[T] = _Job(call, threading.Lock())
+        job: _DeepStackJob[T] = _DeepStackJob(call, threading.Lock())
         job.done.acquire()
         self._jobs.put(job)  # type: ignore[arg-type]  # the queue asks nothing of a result
         job.done.acquire()
@@ -339,14 +339,14 @@ class _DeepStack:
             del job
 
 
-_deep_stack = _DeepStack()
+_deep_stack = _DeepStackWorker()
 _thread = threading.local()
 
 
 def _after_fork() -> None:
     """A fork has copied the queue but not the thread."""
     global _deep_stack  # noqa: PLW0603  # the one thread of this process
-    _deep_stack = _DeepStack()
+    _deep_stack = _DeepStackWorker()
 
 
 if hasattr(os, "register_at_fork"):

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import msgspec
 
-from comity.protocol.bodies.execution import ColumnNote
+from comity.protocol.bodies.execution import ColumnAnnotation
 from comity.protocol.bodies.outcome import Obligation, Outcome, union
 from comity.protocol.decision_inputs.column_classes import column_key
 from comity.protocol.decision_inputs.value_obligations import (
@@ -56,7 +56,7 @@ def with_columns(
     return [Obligation(obligation.code, named) for named in for_columns(obligation.parameters, names)]
 
 
-def with_copies(outcome: Outcome, notes: Sequence[ColumnNote]) -> Outcome:
+def with_copies(outcome: Outcome, notes: Sequence[ColumnAnnotation]) -> Outcome:
     """An outcome whose replacements also name the copies of their columns."""
     copies = [note for note in notes if note.copy_of]
     if not copies:

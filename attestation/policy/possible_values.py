@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
-from comity.attestation.policy.vocabulary import Glob, Kind, can_be_like, fits, glob, meets, with_above
+from comity.attestation.policy.vocabulary import Glob, NameKind, can_be_like, fits, glob, meets, with_above
 from comity.protocol.serialization.identifiers import pattern_matches
 
-CLOSED_UPWARDS: Final[frozenset[Kind]] = frozenset({"authority class", "data class"})
+CLOSED_UPWARDS: Final[frozenset[NameKind]] = frozenset({"authority class", "data class"})
 """Kinds of classes. A set that holds a class also holds all classes that the class lies within."""
 
 
@@ -68,7 +68,7 @@ class TextDomain:
         outside: asset patterns of which none matches the text.
     """
 
-    kind: Kind
+    kind: NameKind
     only: frozenset[str] | None = None
     never: frozenset[str] = frozenset()
     shapes: tuple[Glob, ...] | None = None
@@ -121,7 +121,7 @@ class SetDomain:
         empty: whether the set is empty; None if this is not known.
     """
 
-    kind: Kind
+    kind: NameKind
     has: frozenset[str] = frozenset()
     lacks: frozenset[str] = frozenset()
     within: frozenset[str] | None = None

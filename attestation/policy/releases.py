@@ -15,7 +15,7 @@ EVERYBODY = "*"
 
 
 @dataclass(frozen=True, slots=True)
-class Releasable:
+class ReleaseTerms:
     """Whether a member may get a copy.
 
     Attributes:
@@ -30,7 +30,7 @@ class Releasable:
     each_version: tuple[str, ...] = ()
 
 
-def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) -> Releasable:
+def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) -> ReleaseTerms:
     """Whether each policy with releases has one for every data class of the data and for the member.
 
     The first release that fits counts. Data without a class fits no release.
@@ -38,7 +38,7 @@ def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) 
     return releasable_classes(policies, state.data_classes, member)
 
 
-def releasable_classes(policies: Iterable[Policy], data_classes: Sequence[str], member: str) -> Releasable:
+def releasable_classes(policies: Iterable[Policy], data_classes: Sequence[str], member: str) -> ReleaseTerms:
     """As `releasable`, for data of which only the classes are known."""
     withheld: set[str] = set()
     approvals: set[str] = set()
@@ -53,7 +53,7 @@ def releasable_classes(policies: Iterable[Policy], data_classes: Sequence[str], 
             else:
                 approvals.update(release.approvals)
                 each_version.update(release.approvals if release.each_version else ())
-    return Releasable(tuple(sorted(withheld)), tuple(sorted(approvals)), tuple(sorted(each_version)))
+    return ReleaseTerms(tuple(sorted(withheld)), tuple(sorted(approvals)), tuple(sorted(each_version)))
 
 
 def checks_versions(policies: Sequence[Policy], state: GovernanceState | None, member: str) -> bool:

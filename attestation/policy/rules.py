@@ -17,13 +17,13 @@ from typing import Any, Final, Literal, TypeAlias
 
 import cedarpy
 
-from comity.attestation.policy.annotations import Annotations, Effects
+from comity.attestation.policy.annotations import AnnotationParser, RuleEffects
 from comity.attestation.policy.cedar_errors import parse, syntax_problem, type_problems
 from comity.attestation.policy.nesting_guard import (
     PROBLEMS_MAX,
     EngineError,
+    LineIndex,
     LintProblem,
-    Positions,
     RuleStatement,
     engine_call,
     on_deep_stack,
@@ -71,7 +71,7 @@ class Rule:
     id: str
     effect: Effect
     actions: tuple[Action, ...]
-    effects: Effects
+    effects: RuleEffects
     unconditional: bool
     facts: frozenset[str]
     attributes: frozenset[str]
@@ -79,7 +79,7 @@ class Rule:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Slice:
+class ActionRules:
     """The rules that take part in the evaluation of one action, ready for the engine. Two slices are never equal.
 
     The engine holds each of them as a `permit`, so that one evaluation names every rule that is satisfied:
@@ -111,8 +111,8 @@ class CompiledRules:
     rules: tuple[Rule, ...] = field(repr=False)
     attributes: frozenset[str] = field(repr=False)
     named: frozenset[str] = field(repr=False)
-    materialize: Slice = field(repr=False)
-    include: Slice = field(repr=False)
+    materialize: ActionRules = field(repr=False)
+    include: ActionRules = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,7 @@ class ParsedRules:
 
     written: tuple[ParsedRule, ...]
     problems: tuple[LintProblem, ...]
-    positions: Positions = field(repr=False)
+    positions: LineIndex = field(repr=False)
 
 
 def rule_beyond(text: str, edition: Edition) -> str:
@@ -206,7 +206,7 @@ def _engine_problem(error: EngineError) -> LintProblem:
     return LintProblem(1, 1, "engine_failed", error.detail)
 
 
-def _slice(rules: tuple[Rule, ...], action: Action) -> Slice:
+def _slice(rules: tuple[Rule, ...], action: Action) -> ActionRules:
     applying = tuple(rule for rule in rules if action in rule.actions)
     policies: cedarpy.PolicySet | None = None
     if not all(rule.effect == "permit" and rule.unconditional for rule in applying):
@@ -217,7 +217,7 @@ def _slice(rules: tuple[Rule, ...], action: Action) -> Slice:
                 "policy_engine_failed", f"Cedar parsed {len(policies)} policies from {len(applying)} rules"
             )
     facts = frozenset[str]().union(*(rule.facts for rule in applying))
-    return Slice(rules=applying, policies=policies, facts=facts)
+    return ActionRules(rules=applying, policies=policies, facts=facts)
 
 
 def schema_text() -> str:
@@ -245,14 +245,14 @@ def examine(text: str) -> ParsedRules:
 
 
 def _examine(
-    statements: tuple[RuleStatement, ...], positions: Positions
+    statements: tuple[RuleStatement, ...], positions: LineIndex
 ) -> tuple[tuple[ParsedRule, ...], list[LintProblem]]:
     written: list[ParsedRule] = []
     problems: list[LintProblem] = []
     ids: set[str] = set()
     for statement in statements:
         try:
-            examination = _Examination(statement)
+            examination = _RuleParser(statement)
             # Any other exception that a text causes is reported as a problem of the text, too.
             rule = engine_call(functools.partial(examination.rule, ids))
         except EngineError as exc:
@@ -269,7 +269,7 @@ def _examine(
     return tuple(written), problems
 
 
-class _Examination:
+class _RuleParser:
     """The examination of one rule. Runs on the deep stack."""
 
     def __init__(self, statement: RuleStatement) -> None:
@@ -295,14 +295,14 @@ class _Examination:
             self.problems.append(
                 (statement.effect, "type_wrong", "the rule does not match Comity's Cedar schema", "")
             )
-        reading = RuleReads()
+        reading = RuleUsageCollector()
         reading.of(policy)
         for code, word in reading.unsupported:
             token = statement.find(word) or statement.effect
             self.problems.append((token, code, _UNSUPPORTED[code].format(word), ""))
         values = {name: value or "" for name, value in policy.get("annotations", {}).items()}
         actions = _actions(policy["action"])
-        annotations = Annotations(statement, values, actions)
+        annotations = AnnotationParser(statement, values, actions)
         rule = Rule(
             id=annotations.id(ids),
             effect=policy["effect"],
@@ -348,7 +348,7 @@ _UNSUPPORTED: Final = {
 }
 
 
-class RuleReads:
+class RuleUsageCollector:
     """The facts, attributes and entities that one rule reads, and its parts that are outside of the language."""
 
     def __init__(self) -> None:

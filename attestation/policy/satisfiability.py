@@ -32,7 +32,7 @@ from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.limits import COLUMNS_MAX
 
-State: TypeAlias = Mapping[str, Domain]
+DomainState: TypeAlias = Mapping[str, Domain]
 """The possible values of every attribute, by its name, and of the memberships below."""
 
 STEPS_MAX: Final = 5_000
@@ -55,14 +55,14 @@ _TRUTHS: Final = (
 
 
 @dataclass(frozen=True)
-class Premises:
+class RequestAssumptions:
     """The assumptions about a request. Only published names that no other bundle can add to limit its values."""
 
     action: Action
     names: PolicyNames = PolicyNames()  # noqa: RUF009  # frozen
 
     @cached_property
-    def states(self) -> tuple[State, ...]:
+    def states(self) -> tuple[DomainState, ...]:
         """The states in which walks begin.
 
         The first is for all assets that no rule of the classification matches. One for each rule follows. Without a
@@ -73,7 +73,7 @@ class Premises:
             return (self._common,)
         return (self._unclassed(rules), *(self._classed(rules, index) for index in range(len(rules))))
 
-    def _classed(self, rules: tuple[AssetRule, ...], index: int) -> State:
+    def _classed(self, rules: tuple[AssetRule, ...], index: int) -> DomainState:
         """The state for the assets that one rule matches and no earlier rule does."""
         rule, earlier = rules[index], tuple(entry.pattern for entry in rules[:index])
         classes = with_above((rule.data_class,))
@@ -108,7 +108,7 @@ class Premises:
             state["columns"] = IntegerDomain(((1, COLUMNS_MAX),))
         return state
 
-    def _unclassed(self, rules: tuple[AssetRule, ...]) -> State:
+    def _unclassed(self, rules: tuple[AssetRule, ...]) -> DomainState:
         """The state for assets that no rule of the classification matches. Their classes are those of their inputs."""
         return {
             **self._common,
@@ -120,22 +120,22 @@ class Premises:
         }
 
 
-def possible(premises: Premises, policy: Mapping[str, Any]) -> bool:
+def possible(premises: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
     """Whether some request satisfies a rule in Cedar's JSON policy format."""
     return any(possible_from(state, premises, policy) for state in premises.states)
 
 
 def possible_for(assets: Iterable[str], policy: Mapping[str, Any]) -> bool:
     """Whether some request to materialize one of some assets satisfies a rule."""
-    premises = Premises("materialize")
+    premises = RequestAssumptions("materialize")
     state = {**premises.states[0], "name": TextDomain("asset", only=frozenset(assets))}
     return possible_from(state, premises, policy)
 
 
-def possible_from(state: State, premises: Premises, policy: Mapping[str, Any]) -> bool:
+def possible_from(state: DomainState, premises: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
     """Whether any request that a state admits satisfies a rule."""
-    walk = _Walk(premises)
-    left: State | None = state
+    walk = _ConditionWalker(premises)
+    left: DomainState | None = state
     for scope in scope_entities(policy):
         left = walk.scoped(left, *scope, wanted=True) if left is not None else None
     for condition in policy["conditions"]:
@@ -145,19 +145,19 @@ def possible_from(state: State, premises: Premises, policy: Mapping[str, Any]) -
     return left is not None
 
 
-def constant(premises: Premises, condition: Expression) -> bool | None:
+def constant(premises: RequestAssumptions, condition: Expression) -> bool | None:
     """The value of a condition if it is the same for every request. Else None."""
     states = premises.states
-    if all(_Walk(premises).narrowed(state, condition, True) is None for state in states):
+    if all(_ConditionWalker(premises).narrowed(state, condition, True) is None for state in states):
         return False
-    if all(_Walk(premises).narrowed(state, condition, False) is None for state in states):
+    if all(_ConditionWalker(premises).narrowed(state, condition, False) is None for state in states):
         return True
     return None
 
 
-def certain_from(state: State, premises: Premises, policy: Mapping[str, Any]) -> bool:
+def certain_from(state: DomainState, premises: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
     """Whether every request that a state admits satisfies a rule. False if the walk cannot prove it."""
-    walk = _Walk(premises)
+    walk = _ConditionWalker(premises)
     return all(
         walk.scoped(state, variable, operator, entity, wanted=False) is None
         for variable, operator, entity in scope_entities(policy)
@@ -176,20 +176,20 @@ def scope_entities(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, Mappin
             yield variable, "==" if scope["op"] == "==" else "in", entity
 
 
-class _Walk:
+class _ConditionWalker:
     """One walk through the conditions of a rule."""
 
-    def __init__(self, premises: Premises) -> None:
+    def __init__(self, premises: RequestAssumptions) -> None:
         self._premises = premises
         self._steps = STEPS_MAX
 
     def scoped(
-        self, state: State, variable: str, operator: str, entity: Mapping[str, str], *, wanted: bool
-    ) -> State | None:
+        self, state: DomainState, variable: str, operator: str, entity: Mapping[str, str], *, wanted: bool
+    ) -> DomainState | None:
         """The state that is left if a request is, or is not, within an entity that a scope names."""
         return self._entities(state, {"Var": variable}, [entity], operator, wanted)
 
-    def narrowed(self, state: State, expression: Expression, wanted: bool) -> State | None:  # noqa: FBT001
+    def narrowed(self, state: DomainState, expression: Expression, wanted: bool) -> DomainState | None:  # noqa: FBT001
         """The state that is left if a condition has the wanted value. None if no request gives it this value."""
         self._steps -= 1
         if self._steps < 0:
@@ -212,8 +212,8 @@ class _Walk:
             return _merge_branches(state, ways)
         return self._atom(state, operator, expression, wanted)
 
-    def _all(self, state: State, terms: Sequence[tuple[Expression, bool]]) -> State | None:
-        left: State | None = state
+    def _all(self, state: DomainState, terms: Sequence[tuple[Expression, bool]]) -> DomainState | None:
+        left: DomainState | None = state
         # Terms with branches come last: the other terms narrow the state first, which can rule out branches.
         for term, wanted in sorted(terms, key=lambda t: not t[0].keys().isdisjoint(_BRANCHES)):
             if left is None:
@@ -221,7 +221,9 @@ class _Walk:
             left = self.narrowed(left, term, wanted)
         return left
 
-    def _atom(self, state: State, operator: str, expression: Expression, wanted: bool) -> State | None:  # noqa: FBT001
+    def _atom(
+        self, state: DomainState, operator: str, expression: Expression, wanted: bool
+    ) -> DomainState | None:  # noqa: FBT001
         below = expression[operator]
         if operator in _TURNED:
             # Four of the six comparisons are expressed by `==` and `<`.
@@ -241,7 +243,7 @@ class _Walk:
             return self._is(state, below, wanted)
         return self._truth(state, expression, wanted)
 
-    def _truth(self, state: State, expression: Expression, wanted: bool) -> State | None:  # noqa: FBT001
+    def _truth(self, state: DomainState, expression: Expression, wanted: bool) -> DomainState | None:  # noqa: FBT001
         """The state that is left if a truth value, or an expression that the walk does not understand, is as wanted.
 
         Such an expression has the same value everywhere in the rule.
@@ -252,7 +254,7 @@ class _Walk:
             {key: BoolDomain(), **state}, key, lambda d: d.to(wanted) if isinstance(d, BoolDomain) else d
         )
 
-    def _is(self, state: State, below: dict[str, Any], wanted: bool) -> State | None:  # noqa: FBT001
+    def _is(self, state: DomainState, below: dict[str, Any], wanted: bool) -> DomainState | None:  # noqa: FBT001
         types = {
             "principal": "Subject",
             "resource": "Asset" if self._premises.action == "materialize" else "Column",
@@ -269,12 +271,12 @@ class _Walk:
 
     def _compared(
         self,
-        state: State,
+        state: DomainState,
         operator: str,
         left: Expression,
         right: Expression,
         wanted: bool,  # noqa: FBT001
-    ) -> State | None:
+    ) -> DomainState | None:
         one, other = self._range(state, left), self._range(state, right)
         if one is not None and other is not None:
             if operator == "==" and _same(left, right):
@@ -284,7 +286,9 @@ class _Walk:
             return self._equal(state, left, right, wanted)
         return self._truth(state, {operator: {"left": left, "right": right}}, wanted)
 
-    def _equal(self, state: State, left: Expression, right: Expression, wanted: bool) -> State | None:  # noqa: FBT001
+    def _equal(
+        self, state: DomainState, left: Expression, right: Expression, wanted: bool
+    ) -> DomainState | None:  # noqa: FBT001
         if _same(left, right):
             return state if wanted else None
         if "Value" in left:
@@ -305,7 +309,7 @@ class _Walk:
                 return _narrow_attribute(state, _key(one), partial(_exactly, names=texts))
         return self._truth(state, {"==": {"left": left, "right": right}}, wanted)
 
-    def _range(self, state: State, expression: Expression) -> tuple[int, int] | None:
+    def _range(self, state: DomainState, expression: Expression) -> tuple[int, int] | None:
         """The least and the greatest value of an integer expression. None for other expressions."""
         ((operator, below),) = expression.items()
         if operator == "Value":
@@ -333,7 +337,9 @@ class _Walk:
 
     # Memberships
 
-    def _set(self, state: State, operator: str, expression: Expression, wanted: bool) -> State | None:  # noqa: FBT001
+    def _set(
+        self, state: DomainState, operator: str, expression: Expression, wanted: bool
+    ) -> DomainState | None:  # noqa: FBT001
         below = expression[operator]
         if operator == "isEmpty":
             one = below["arg"]
@@ -364,12 +370,12 @@ class _Walk:
 
     def _entities(
         self,
-        state: State,
+        state: DomainState,
         left: Expression,
         entities: Sequence[Mapping[str, str]],
         operator: str,
         wanted: bool,  # noqa: FBT001
-    ) -> State | None:
+    ) -> DomainState | None:
         types = {entity["type"] for entity in entities}
         names = [entity["id"] for entity in entities]
         whose = "principal" if left == {"Var": "principal"} else "resource"
@@ -409,7 +415,7 @@ def like_pattern(expression: Expression) -> Glob:
     return tuple(None if isinstance(part, str) else part["Literal"] for part in pattern)
 
 
-def _merge_branches(state: State, ways: Iterable[State | None]) -> State | None:
+def _merge_branches(state: DomainState, ways: Iterable[DomainState | None]) -> DomainState | None:
     open_ways = [way for way in ways if way is not None]
     if not open_ways:
         return None
@@ -426,7 +432,7 @@ def _same(left: Expression, right: Expression) -> bool:
     return left == right or (_key(left) != "" and _key(left) == _key(right))
 
 
-def _narrow_attribute(state: State, key: str, narrow: _Narrow) -> State | None:
+def _narrow_attribute(state: DomainState, key: str, narrow: _Narrow) -> DomainState | None:
     left = narrow(state[key])
     return None if left is None else {**state, key: left}
 
@@ -463,12 +469,12 @@ def _narrow_set(domain: Domain, operator: str, names: Sequence[str], wanted: boo
 
 
 def _compare_ranges(
-    state: State,
+    state: DomainState,
     operator: str,
     left: tuple[Expression, tuple[int, int]],
     right: tuple[Expression, tuple[int, int]],
     wanted: bool,  # noqa: FBT001
-) -> State | None:
+) -> DomainState | None:
     (one_least, one_most), (other_least, other_most) = left[1], right[1]
     if operator == "==":
         apart = one_most < other_least or other_most < one_least
@@ -477,7 +483,7 @@ def _compare_ranges(
             return None
     elif (one_least >= other_most) if wanted else (one_most < other_least):
         return None
-    left_of: State | None = state
+    left_of: DomainState | None = state
     (one, one_range), (other, other_range) = left, right
     for attr, value, is_left in ((one, other_range, True), (other, one_range, False)):
         if left_of is not None and _key(attr) and value[0] == value[1]:

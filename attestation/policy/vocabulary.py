@@ -29,7 +29,7 @@ from comity.protocol.serialization.identifiers import (
 )
 from comity.protocol.serialization.name_escaping import AssetName, parts_of
 
-Kind: TypeAlias = Literal[
+NameKind: TypeAlias = Literal[
     "asset",
     "authority class",
     "check",
@@ -57,7 +57,7 @@ INTEGERS: Final[Mapping[str, tuple[int, int]]] = {
 }
 """Least and greatest value of each integer of the vocabulary."""
 
-TEXTS: Final[Mapping[str, Kind]] = {
+TEXTS: Final[Mapping[str, NameKind]] = {
     "column_class": "column class",
     "kind": "kind",
     "member": "organization",
@@ -66,7 +66,7 @@ TEXTS: Final[Mapping[str, Kind]] = {
     "realm": "realm",
     "writer": "organization",
 }
-SETS: Final[Mapping[str, Kind]] = {
+SETS: Final[Mapping[str, NameKind]] = {
     "approvals": "authority class",
     "code_authors": "subject",
     "code_reviewer_members": "organization",
@@ -80,20 +80,20 @@ SETS: Final[Mapping[str, Kind]] = {
 }
 REVIEW_FACTS: Final = frozenset({"code_reviewer_members", "code_reviewers", "code_reviews"})
 """The attributes of the context that a review changes."""
-ENTITIES: Final[Mapping[str, Kind]] = {
+ENTITIES: Final[Mapping[str, NameKind]] = {
     "Asset": "asset",
     "AuthorityClass": "authority class",
     "DataClass": "data class",
     "Subject": "subject",
 }
-KIND_OF: Final[Mapping[str, Kind]] = {**TEXTS, **SETS}
+KIND_OF: Final[Mapping[str, NameKind]] = {**TEXTS, **SETS}
 CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
     "kind": ("person", "agent", "automation"),
     "realm": ("production", "preview/name"),
 }
 """The possible texts of attributes that have only a few."""
 
-_FORMS: Final[Mapping[Kind, Any]] = {
+_FORMS: Final[Mapping[NameKind, Any]] = {
     "asset": AssetId,
     "authority class": ClassName,
     "check": Annotated[
@@ -108,7 +108,7 @@ _FORMS: Final[Mapping[Kind, Any]] = {
     "subject": SpiffeId,
 }
 _LOWER: Final = frozenset("abcdefghijklmnopqrstuvwxyz0123456789")
-_CHARACTERS: Final[Mapping[Kind, frozenset[str]]] = {
+_CHARACTERS: Final[Mapping[NameKind, frozenset[str]]] = {
     "asset": _LOWER | frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZ._-/"),
     "authority class": _LOWER | frozenset("._-/"),
     "check": _LOWER | frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZ._-/:"),
@@ -120,14 +120,14 @@ _CHARACTERS: Final[Mapping[Kind, frozenset[str]]] = {
     "realm": _LOWER | frozenset("._-/"),
     "subject": _LOWER | frozenset("._-/:"),
 }
-_SHAPES: Final[Mapping[Kind, tuple[str, ...]]] = {
+_SHAPES: Final[Mapping[NameKind, tuple[str, ...]]] = {
     "asset": ("*/*",),
     "check": ("*:*",),
     "kind": ("person", "agent", "automation"),
     "realm": ("production", "preview/*"),
     "subject": ("spiffe://*/*",),
 }
-_WANTED: Final[Mapping[Kind, str]] = {
+_WANTED: Final[Mapping[NameKind, str]] = {
     "asset": (
         "use the full asset ID, which is the member's domain followed by the path, such as"
         " clinic.example/released"
@@ -138,7 +138,7 @@ _WANTED: Final[Mapping[Kind, str]] = {
 
 
 @lru_cache(maxsize=4_096)
-def fits(kind: Kind, text: str) -> bool:
+def fits(kind: NameKind, text: str) -> bool:
     """Whether a text has the form of a name of that kind."""
     if text == "" and kind == "column class":
         return True
@@ -179,14 +179,14 @@ def meets(one: Glob, other: Glob) -> bool:
     return text.startswith(more[0]) and text.endswith(more[-1], place)
 
 
-def shapes(kind: Kind) -> tuple[Glob, ...] | None:
+def shapes(kind: NameKind) -> tuple[Glob, ...] | None:
     """Patterns of which every name of that kind matches one. None if the kind has no such patterns."""
     known = _SHAPES.get(kind)
     return None if known is None else tuple(glob(shape) for shape in known)
 
 
 @lru_cache(maxsize=4_096)
-def can_be_like(kind: Kind, pattern: Glob) -> bool:
+def can_be_like(kind: NameKind, pattern: Glob) -> bool:
     """Whether a name of that kind can match a pattern."""
     if not _CHARACTERS[kind].issuperset(c for c in pattern if c is not None):
         return False
@@ -253,9 +253,9 @@ class PolicyNames:
             namespaces=None if epoch is None else frozenset(n for m in epoch.members for n in m.namespaces),
         )
 
-    def known(self, kind: Kind) -> frozenset[str] | None:
+    def known(self, kind: NameKind) -> frozenset[str] | None:
         """All names of a kind. None if they are not known or cannot be listed."""
-        listed: Mapping[Kind, frozenset[str] | None] = {
+        listed: Mapping[NameKind, frozenset[str] | None] = {
             "authority class": None if self.authority_classes is None else with_above(self.authority_classes),
             "column class": None if self.column_classes is None else self.column_classes | {""},
             "data class": None if self.data_classes is None else with_above(self.data_classes),
@@ -264,7 +264,7 @@ class PolicyNames:
         }
         return listed.get(kind)
 
-    def has(self, kind: Kind, text: str) -> bool:
+    def has(self, kind: NameKind, text: str) -> bool:
         """Whether something has this name. True if the names of this kind are not known."""
         known = self.known(kind)
         if known is not None:
@@ -277,12 +277,12 @@ class PolicyNames:
             )
         return True
 
-    def has_like(self, kind: Kind, pattern: Glob) -> bool:
+    def has_like(self, kind: NameKind, pattern: Glob) -> bool:
         """Whether something has a name that matches a pattern. True if the names of this kind are not known."""
         known = self.patterns if kind == "asset" else self.known(kind)
         return known is None or any(meets(pattern, glob(name)) for name in known)
 
-    def nearest(self, kind: Kind, text: str) -> str:
+    def nearest(self, kind: NameKind, text: str) -> str:
         """The name that was probably meant, as a question. Else the form of a name of that kind, which may be empty."""
         meant = self._nearest_asset(text) if kind == "asset" else ""
         if kind == "subject" and (near := nearest(member_of(text), self.members or ())):

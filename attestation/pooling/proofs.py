@@ -10,28 +10,28 @@ from dataclasses import dataclass
 
 import msgspec
 
-from comity.attestation.bundles.offline import Report, verify_bundle
+from comity.attestation.bundles.offline import BundleReport, verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.evaluation.claims import ReadableRecord, read_version
-from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import VerificationError
 from comity.protocol.exchange.bundle import decode_bundle
-from comity.protocol.pooling.aggregates import Answer
-from comity.protocol.pooling.files import FiguresFile, Proof
-from comity.protocol.pooling.merging import Pooled, pool_answers
+from comity.protocol.pooling.aggregates import SiteResponse
+from comity.protocol.pooling.files import AggregatesFile, PooledProof
+from comity.protocol.pooling.merging import PooledResult, pool_answers
 from comity.protocol.pooling.records import (
     ANSWERS,
     POOLED,
     Offer,
-    Question,
+    PooledQuery,
     asset_of,
     offer_named,
     terms_digest,
 )
 from comity.protocol.pooling.response_validation import decode_answer_file
-from comity.protocol.pooling.terms import Terms
+from comity.protocol.pooling.terms import TableTerms
 from comity.protocol.serialization.body_decoding import B, DecodedRecord, decoded
 
 
@@ -43,11 +43,11 @@ class PooledReport:
     result neither includes them nor lists them as missing. `pooled` is then corrected to count them as missing.
     """
 
-    records: Report
-    question: DecodedRecord[Question]
-    terms: Terms
+    records: BundleReport
+    question: DecodedRecord[PooledQuery]
+    terms: TableTerms
     version: bytes
-    pooled: Pooled
+    pooled: PooledResult
     cuts: Mapping[str, int]
     omitted_sites: tuple[str, ...] = ()
 
@@ -57,13 +57,13 @@ def _require(holds: object, otherwise: str) -> None:
         raise VerificationError("pooling_wrong", otherwise)
 
 
-class _Records:
+class _ProofRecords:
     """The records of a bundle that has verified."""
 
     def __init__(self, data: bytes) -> None:
         self.bundle = decode_bundle(data)
         self._by_id = {record.id: record for record in (*self.bundle.epochs, *self.bundle.records)}
-        questions = self.targets(Question)
+        questions = self.targets(PooledQuery)
         _require(len(questions) == 1, "a proof must contain exactly one pooled query")
         self.question = questions[0]
 
@@ -78,13 +78,13 @@ class _Records:
     def targets(self, form: type[B]) -> list[DecodedRecord[B]]:
         return list(filter(None, (decoded(self._by_id.get(target), form) for target in self.bundle.targets)))
 
-    def version(self, member: str, kind: str) -> tuple[DecodedRecord[Actuation], Intent]:
+    def version(self, member: str, kind: str) -> tuple[DecodedRecord[MaterializationRecord], Intent]:
         """A member's version for the question, and its intent."""
         question = self.question
         asset = asset_of(member, kind, question.body.table, self.bundle.coalition, question.id)
         versions = [
             target
-            for target in self.targets(Actuation)
+            for target in self.targets(MaterializationRecord)
             if (target.member, target.body.asset) == (member, asset)
         ]
         _require(len(versions) == 1, f"the proof must contain exactly one version of {asset}")
@@ -98,14 +98,14 @@ class _Records:
         """The offer under which a site has answered."""
         return self.get(offer_named(self.version(site, ANSWERS)[1].code.revision), Offer)
 
-    def find_permitted_inputs(self, version: Actuation) -> frozenset[bytes]:
+    def find_permitted_inputs(self, version: MaterializationRecord) -> frozenset[bytes]:
         """Return the inputs that a quorum signed for a version. Its writer can list fewer in the version itself."""
         intent, permit = self.get(version.intent, Intent), self.get(version.permit, Permit)
         records: dict[bytes, ReadableRecord] = {intent.id: intent, permit.id: permit}
         permitted = read_version(version, records.get)
         return frozenset() if permitted is None else permitted.group.all_inputs()
 
-    def terms_for(self, version: Actuation) -> Terms:
+    def terms_for(self, version: MaterializationRecord) -> TableTerms:
         """The terms of the question, which were in force when a version was permitted."""
         epoch = self.get(self.get(version.permit, Permit).body.epoch, Epoch).body
         in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)
@@ -115,7 +115,7 @@ class _Records:
         return named[0]
 
 
-def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -> PooledReport:
+def verify_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Edition]) -> PooledReport:
     """Verify a proof under roots.
 
     Raises:
@@ -123,7 +123,7 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
         VerificationError: as `verify_bundle`; `pooling_wrong`.
     """
     report = verify_bundle(proof.bundle, roots, engines)
-    records = _Records(proof.bundle)
+    records = _ProofRecords(proof.bundle)
     question = records.question
     version, intent = records.version(question.member, POOLED)
     terms = records.terms_for(version.body)
@@ -158,7 +158,7 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     )
     answers = {site: _verified_answer(records, site, file) for site, file in proof.answers.items()}
     pooled = pool_answers(terms, answers, proof.missing)
-    figures = FiguresFile(msgspec.json.encode(pooled), proof.salt)
+    figures = AggregatesFile(msgspec.json.encode(pooled), proof.salt)
     recorded = version.body.content.digest
     _require(
         figures.digest == recorded,
@@ -171,7 +171,7 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     return PooledReport(report, question, terms, version.id, pooled, cuts, omitted)
 
 
-def _verified_answer(records: _Records, site: str, file: FiguresFile) -> Answer:
+def _verified_answer(records: _ProofRecords, site: str, file: AggregatesFile) -> SiteResponse:
     question = records.question
     version, offer = records.version(site, ANSWERS)[0], records.offer(site)
     _require(

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.attestation.evaluation.tally import is_cast_under
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.contradictions import records_in_proof
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -28,7 +28,7 @@ class AccusationIndex:
         self._written: Counter[tuple[str, str, str]] = Counter()
         self._proof_ids: dict[str, set[bytes]] = {}
 
-    def add(self, proof: VerifiedRecord[Misbehaviour], directory: KeyDirectory) -> None:
+    def add(self, proof: VerifiedRecord[MisbehaviorProof], directory: KeyDirectory) -> None:
         shown = records_in_proof(proof.body)
         if not shown:
             return

@@ -10,11 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.evaluation.tally import is_cast_under
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.contradictions import proof_of, rule_of
-from comity.protocol.bodies.execution import Actuation, Ask, Permit, Vote
+from comity.protocol.bodies.execution import MaterializationRecord, Permit, Vote, VoteRequest
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, is_a, only
 
@@ -37,7 +37,7 @@ class Contradiction:
     proof: SignedRecord | None
 
 
-def accuse(holdings: Holdings, author: Author, now: int) -> tuple[Contradiction, ...]:
+def accuse(holdings: RecordSet, author: SigningIdentity, now: int) -> tuple[Contradiction, ...]:
     """Prove the contradictions that came to light since the last call.
 
     A node writes no proof against its own organization. These contradictions are returned without a proof, because the
@@ -65,7 +65,7 @@ def accuse(holdings: Holdings, author: Author, now: int) -> tuple[Contradiction,
     return tuple(contradictions)
 
 
-def _has_enough_proofs(holdings: Holdings, author: str, one: AnyRecord, other: AnyRecord) -> bool:
+def _has_enough_proofs(holdings: RecordSet, author: str, one: AnyRecord, other: AnyRecord) -> bool:
     """Whether another proof would show nothing new, or this node has already written the most proofs that it writes."""
     if is_a(one, Vote) and is_a(other, Vote):
         epochs = [e for vote in (one, other) if (e := holdings.epochs.get(vote.body.epoch)) is not None]
@@ -76,18 +76,21 @@ def _has_enough_proofs(holdings: Holdings, author: str, one: AnyRecord, other: A
     return holdings.accused.written(author, one.member, rule_of(one)) >= PROOFS_OF_RULE_MAX[rule_of(one)]
 
 
-def _is_about_held_work(holdings: Holdings, one: AnyRecord, other: AnyRecord) -> bool:
+def _is_about_held_work(holdings: RecordSet, one: AnyRecord, other: AnyRecord) -> bool:
     """Whether two asks are for the member's own intent, or two actuations are under its own permits, as held here.
 
     If the intent or a permit has not arrived, the contradiction waits. So a member cannot use up the number of proofs
     against it with records about work that does not exist.
     """
     match one.body:
-        case Ask():
+        case VoteRequest():
             intent = holdings.get(one.body.intent)
             return intent is not None and intent.member == one.member
-        case Actuation():
-            permits = (holdings.get(output.body.permit, Permit) for output in only(Actuation, (one, other)))
+        case MaterializationRecord():
+            permits = (
+                holdings.get(output.body.permit, Permit)
+                for output in only(MaterializationRecord, (one, other))
+            )
             return all(permit is not None and permit.member == one.member for permit in permits)
         case _:
             return True

@@ -22,7 +22,7 @@ _Signer: TypeAlias = tuple[str, bytes]
 """A member and the id of one of its keys."""
 
 
-class AcknowledgementIndex:
+class AcknowledgmentIndex:
     """The acknowledgements that one member holds, and the records that it has to acknowledge itself."""
 
     def __init__(self) -> None:

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.signing import key_id
 from comity.attestation.evaluation.adverse import takes_back
 from comity.attestation.evaluation.reporting_rights import credentials_above
 from comity.attestation.state_machines.node_certificates import nodes_of_members
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.governance import Acknowledgement
 from comity.protocol.limits import SUBJECTS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
@@ -24,7 +24,7 @@ from comity.protocol.serialization.verified import AnyRecord
 
 
 @dataclass(frozen=True, slots=True)
-class AcknowledgingMembers:
+class AcknowledgmentStatus:
     """The members that have acknowledged a revocation or suspension.
 
     Attributes:
@@ -41,7 +41,7 @@ class AcknowledgingMembers:
         return len(self.acknowledged) >= self.quorum
 
 
-def acknowledge(holdings: Holdings, author: Author, now: int) -> tuple[SignedRecord, ...]:
+def acknowledge(holdings: RecordSet, author: SigningIdentity, now: int) -> tuple[SignedRecord, ...]:
     """Acknowledge, with this node's key, the new revocations and suspensions of records that are held.
 
     New are those that arrived since the last call, or whose subject did. Call it when they are on disk.
@@ -59,12 +59,12 @@ def acknowledge(holdings: Holdings, author: Author, now: int) -> tuple[SignedRec
     return tuple(author.write("acknowledgement", body, now, subject=tuple(batch)) for batch in batches)
 
 
-def _acknowledging_keys(holdings: Holdings, adverse: bytes, member: str) -> frozenset[bytes]:
+def _acknowledging_keys(holdings: RecordSet, adverse: bytes, member: str) -> frozenset[bytes]:
     holdings.state.bring_about((adverse,))
     return holdings.acknowledged.keys(adverse, member)
 
 
-def _takes_something_back(holdings: Holdings, record: AnyRecord) -> bool:
+def _takes_something_back(holdings: RecordSet, record: AnyRecord) -> bool:
     """Whether a record takes back one of its subjects that is held. If a subject is not held, the record waits for it.
 
     A record has no effect if votes skip it because there are too many about its subject.
@@ -83,7 +83,7 @@ def _takes_something_back(holdings: Holdings, record: AnyRecord) -> bool:
     return False
 
 
-def acknowledging_members(holdings: Holdings, adverse: bytes, now: int) -> AcknowledgingMembers:
+def acknowledging_members(holdings: RecordSet, adverse: bytes, now: int) -> AcknowledgmentStatus:
     """The members that have acknowledged a revocation or suspension, by the records that this node holds.
 
     A member has acknowledged it when each of its nodes has, because each node may cast the member's vote. The newest
@@ -97,4 +97,4 @@ def acknowledging_members(holdings: Holdings, adverse: bytes, now: int) -> Ackno
         if keys and keys <= _acknowledging_keys(holdings, adverse, member):
             acknowledged.append(member)
     missing = sorted(set(epoch.members) - set(acknowledged))
-    return AcknowledgingMembers(tuple(acknowledged), tuple(missing), epoch.quorum)
+    return AcknowledgmentStatus(tuple(acknowledged), tuple(missing), epoch.quorum)

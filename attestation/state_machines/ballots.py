@@ -20,14 +20,14 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, is_a
 
 
-class Choice(NamedTuple):
+class BallotChoice(NamedTuple):
     """An epoch in a ballot."""
 
     ballot: int
     epoch: bytes
 
 
-class BallotStatements(NamedTuple):
+class MemberBallotState(NamedTuple):
     """The last statements of one member.
 
     Attributes:
@@ -36,10 +36,12 @@ class BallotStatements(NamedTuple):
     """
 
     last: int = -1
-    lock: Choice | None = None
+    lock: BallotChoice | None = None
 
 
-def may_prepare(statements: BallotStatements, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
+def may_prepare(
+    statements: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
+) -> bool:
     """Whether a member may prepare an epoch in a ballot. `prepared` has the choices that a quorum has prepared.
 
     The ballot must be after the member's last one. After a commit, the member prepares only the same epoch, or an
@@ -55,13 +57,15 @@ def may_prepare(statements: BallotStatements, choice: Choice, prepared: Abstract
     )
 
 
-def may_commit(statements: BallotStatements, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
+def may_commit(
+    statements: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
+) -> bool:
     """Whether a member may commit an epoch in a ballot: a quorum has prepared it, and the member is not further on."""
     is_committed = statements.lock is not None and statements.lock.ballot == choice.ballot
     return choice in prepared and choice.ballot >= statements.last and not is_committed
 
 
-class Ballots:
+class BallotTracker:
     """The statements of one epoch's members in the ballots on the next one. The order of arrival does not matter.
 
     Attributes:
@@ -70,13 +74,13 @@ class Ballots:
 
     def __init__(self, epoch: EpochState, held: Iterable[AnyRecord] = ()) -> None:
         self.epoch = epoch
-        self.prepared: set[Choice] = set()
+        self.prepared: set[BallotChoice] = set()
         self._members = tuple(epoch.members)
-        self._prepares: dict[Choice, set[str]] = {}
-        self._commits: dict[Choice, dict[str, SignedRecord]] = {}
-        self._committed: set[Choice] = set()
-        self._statements: dict[str, BallotStatements] = {}
-        self._opened: dict[str, list[Choice]] = {}
+        self._prepares: dict[BallotChoice, set[str]] = {}
+        self._commits: dict[BallotChoice, dict[str, SignedRecord]] = {}
+        self._committed: set[BallotChoice] = set()
+        self._statements: dict[str, MemberBallotState] = {}
+        self._opened: dict[str, list[BallotChoice]] = {}
         for record in held:
             self.add(record)
 
@@ -96,7 +100,7 @@ class Ballots:
             return
         if not self.epoch.counts(record):
             return
-        choice, before = Choice(body.ballot, body.epoch), self.stated_by(record.member)
+        choice, before = BallotChoice(body.ballot, body.epoch), self.stated_by(record.member)
         lock = before.lock
         if isinstance(body, Commit):
             commits = self._commits.setdefault(choice, {})
@@ -115,20 +119,20 @@ class Ballots:
                 place = bisect_left(opened, choice)
                 if choice not in opened[place : place + 1]:
                     opened.insert(place, choice)
-        self._statements[record.member] = BallotStatements(max(before.last, body.ballot), lock)
+        self._statements[record.member] = MemberBallotState(max(before.last, body.ballot), lock)
 
     def owner(self, ballot: int) -> str:
         """The member that opens a ballot: it prepares first, and the others follow."""
         return self._members[ballot % len(self._members)]
 
-    def opened(self, until: int) -> list[Choice]:
+    def opened(self, until: int) -> list[BallotChoice]:
         """For each member, the last ballot up to `until` that it has opened, and with which epoch. The newest first.
 
         One for each member: so a member that opens many ballots hides none of another.
         """
-        choices: list[Choice] = []
+        choices: list[BallotChoice] = []
         for opened in self._opened.values():
-            place = bisect_left(opened, Choice(until + 1, b""))
+            place = bisect_left(opened, BallotChoice(until + 1, b""))
             choices += opened[place - 1 : place] if place else ()
         return sorted(choices, reverse=True)
 
@@ -140,7 +144,7 @@ class Ballots:
         """
         lasts = sorted((self.stated_by(voter).last for voter in self._members), reverse=True)
         opened = self._opened.get(member, [])
-        answered = bisect_left(opened, Choice(lasts[self.epoch.quorum - 1] + 1, b""))
+        answered = bisect_left(opened, BallotChoice(lasts[self.epoch.quorum - 1] + 1, b""))
         return len(opened) - answered + answered // 3
 
     def is_under_way(self, epochs: Container[bytes]) -> bool:
@@ -148,8 +152,8 @@ class Ballots:
         last = max((statements.last for statements in self._statements.values()), default=-1)
         return any(choice.ballot >= last and choice.epoch in epochs for choice in self.prepared)
 
-    def stated_by(self, member: str) -> BallotStatements:
-        return self._statements.get(member, BallotStatements())
+    def stated_by(self, member: str) -> MemberBallotState:
+        return self._statements.get(member, MemberBallotState())
 
     def commits(self, epoch: bytes) -> tuple[SignedRecord, ...]:
         """The commits of the ballots in which a quorum has committed an epoch; empty if there is none."""

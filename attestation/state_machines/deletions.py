@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -25,7 +25,7 @@ def deletion_subject(version: bytes) -> bytes:
     return sha256(DELETED.encode() + version)
 
 
-def deletion(author: Author, version: bytes, place: str, files: int, at: int) -> SignedRecord:
+def deletion(author: SigningIdentity, version: bytes, place: str, files: int, at: int) -> SignedRecord:
     """Sign that some files of a version were deleted in a place, and that none was left there."""
     body = Observation(
         NO_SALT, DELETED, parameters={"files": files, "place": place, "version": version.hex()}
@@ -34,7 +34,7 @@ def deletion(author: Author, version: bytes, place: str, files: int, at: int) ->
 
 
 def deletions(
-    holdings: Holdings, version: bytes, writer: str, place: str
+    holdings: RecordSet, version: bytes, writer: str, place: str
 ) -> list[VerifiedRecord[Observation]]:
     """The deletions of a version in a place. Only the node of its writer can have seen them."""
     held = only(Observation, holdings.adverse_about({deletion_subject(version)}))

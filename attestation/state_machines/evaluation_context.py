@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from comity.attestation.evaluation.adverse import authorities_of_inputs
-from comity.attestation.evaluation.evaluation_context import Case, Governance
+from comity.attestation.evaluation.evaluation_context import EvaluationContext, Governance
 from comity.attestation.evaluation.reporting_rights import is_report, links_above
-from comity.attestation.state_machines.record_set import Holdings
-from comity.protocol.bodies.execution import Ask, Intent
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.protocol.bodies.execution import Intent, VoteRequest
 from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
 
 
 def build_case(
     governance: Governance,
-    holdings: Holdings,
+    holdings: RecordSet,
     intent: VerifiedRecord[Intent],
-    ask: VerifiedRecord[Ask],
+    ask: VerifiedRecord[VoteRequest],
     relied: dict[bytes, AnyRecord],
-) -> Case:
+) -> EvaluationContext:
     """An ask with the held records that may count against it: adverse or conflicting records, newer owner policies."""
     authorities = authority_ids(intent, ask, relied, holdings.get)
     voucher_epochs = (voucher.body.statement.epoch for voucher in only(Voucher, relied.values()))
@@ -34,7 +34,7 @@ def build_case(
     candidates |= {rival.id: rival for rival in rivals}
     authority_records = {authority: holdings.get(authority) for authority in authorities}
     known = {authority: record for authority, record in authority_records.items() if record is not None}
-    return Case(
+    return EvaluationContext(
         governance=governance,
         intent=intent,
         ask=ask,
@@ -57,7 +57,7 @@ def authority_ids(
 
 
 def adverse_to(
-    concerned: Iterable[bytes], holdings: Holdings
+    concerned: Iterable[bytes], holdings: RecordSet
 ) -> tuple[dict[bytes, AnyRecord], dict[bytes, AnyRecord]]:
     """The adverse records against some records, and the credentials above the authors of reports, both by id.
 

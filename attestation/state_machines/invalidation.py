@@ -16,7 +16,7 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.findings import short
 from comity.attestation.evaluation.adverse import (
     ANCESTOR_FAILED,
@@ -29,8 +29,8 @@ from comity.attestation.evaluation.adverse import (
 from comity.attestation.evaluation.claims import read_version
 from comity.attestation.evaluation.reporting_rights import ReportingRights
 from comity.attestation.state_machines.evaluation_context import adverse_to
-from comity.attestation.state_machines.record_set import Holdings
-from comity.protocol.bodies.execution import Actuation, Intent, Metering, Observation
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Metering, Observation
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Obligation, Parameter
 from comity.protocol.decision_inputs.execution_modes import APART
@@ -39,7 +39,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
 
-VersionRecord: TypeAlias = VerifiedRecord[Actuation]
+VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
 FAILED: Final = "verification_failed"
 """The code of the finding on which a writer takes back its own version."""
@@ -52,7 +52,7 @@ A member may report an input and withdraw the report again and again. Without th
 many records for each version that was made from the input."""
 
 
-class Soundness(enum.IntEnum):
+class VersionValidity(enum.IntEnum):
     """The state of a version, as it bears on the versions that were made from it. The worst input counts."""
 
     SOUND = 0
@@ -73,7 +73,7 @@ class VersionFindings:
     marked: bool = False
 
 
-def version_findings(holdings: Holdings, made: VersionRecord, now: int) -> VersionFindings | None:
+def version_findings(holdings: RecordSet, made: VersionRecord, now: int) -> VersionFindings | None:
     """The findings that count against a version now; None until the epoch's taxonomy and policies have arrived."""
     effects = adverse_effects(holdings, made, now)
     if effects is None:
@@ -84,15 +84,15 @@ def version_findings(holdings: Holdings, made: VersionRecord, now: int) -> Versi
     return VersionFindings(frozenset(codes), made.id in effects.marked)
 
 
-def out_of_date(holdings: Holdings, version: bytes, now: int) -> bool:
+def out_of_date(holdings: RecordSet, version: bytes, now: int) -> bool:
     """Whether a withdrawal has reached a version."""
     is_reported = any(says_out_of_date(adverse.body) for adverse in holdings.adverse_about({version}))
-    record = holdings.get(version, Actuation) if is_reported else None
+    record = holdings.get(version, MaterializationRecord) if is_reported else None
     effects = adverse_effects(holdings, record, now) if record is not None else None
     return effects is not None and is_out_of_date(effects, version)
 
 
-def adverse_effects(holdings: Holdings, version: VersionRecord, now: int) -> AdverseEffects | None:
+def adverse_effects(holdings: RecordSet, version: VersionRecord, now: int) -> AdverseEffects | None:
     """The adverse records that count against a version now; None if they cannot be weighed yet.
 
     The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
@@ -109,38 +109,38 @@ def adverse_effects(holdings: Holdings, version: VersionRecord, now: int) -> Adv
 # The newest version that stands
 
 
-def taken_back(holdings: Holdings, made: AnyRecord) -> frozenset[str]:
+def taken_back(holdings: RecordSet, made: AnyRecord) -> frozenset[str]:
     """The outcomes with which a writer has taken its version back: `rolled_back` or `quarantined`. Otherwise empty."""
     adverse = holdings.adverse_about({made.id})
     own = (record for record in adverse if record.header.kind == "actuation" and record.member == made.member)
     return frozenset(record.header.outcome for record in own if record.header.outcome)
 
 
-def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
+def standing_version(holdings: RecordSet, newest: bytes) -> bytes | None:
     """The version that counts as a slot's newest, given the promoted version of the highest generation.
 
     If `newest` was rolled back, this is the last earlier version that was not taken back, or None if none is held.
     """
     # Most versions have no adverse records, and need not be read for this: an asset may have thousands of slots.
-    version = holdings.get(newest, Actuation) if holdings.adverse_about({newest}) else None
+    version = holdings.get(newest, MaterializationRecord) if holdings.adverse_about({newest}) else None
     if version is None or "rolled_back" not in taken_back(holdings, version):
         return newest
     before = _standing_before(holdings, version)
     return before.id if before is not None else None
 
 
-def _standing_before(holdings: Holdings, version: VersionRecord) -> VersionRecord | None:
+def _standing_before(holdings: RecordSet, version: VersionRecord) -> VersionRecord | None:
     return next((old for old in versions_before(holdings, version) if not taken_back(holdings, old)), None)
 
 
-def versions_before(holdings: Holdings, version: VersionRecord) -> Iterator[VersionRecord]:
+def versions_before(holdings: RecordSet, version: VersionRecord) -> Iterator[VersionRecord]:
     """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
 
     A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
     """
     realm = version.header.realm
     for _ in range(VERSIONS_BACK_MAX):
-        previous = holdings.get(version.body.previous, Actuation)
+        previous = holdings.get(version.body.previous, MaterializationRecord)
         if previous is None:
             return
         version = previous
@@ -152,8 +152,8 @@ def versions_before(holdings: Holdings, version: VersionRecord) -> Iterator[Vers
 
 
 def take_back(
-    holdings: Holdings,
-    author: Author,
+    holdings: RecordSet,
+    author: SigningIdentity,
     made: VersionRecord,
     now: int,
     *,
@@ -202,7 +202,7 @@ def take_back(
 
 
 def _can_roll_back(
-    holdings: Holdings, version: VersionRecord, is_cleared: Callable[[VersionRecord], bool]
+    holdings: RecordSet, version: VersionRecord, is_cleared: Callable[[VersionRecord], bool]
 ) -> bool:
     """Whether the work is reversible by its intent, and an earlier version is cleared and keeps to the newer permit.
 
@@ -241,11 +241,11 @@ def is_as_strict(one: Obligation, other: Obligation) -> bool:
 
 
 def mark(
-    holdings: Holdings,
-    author: Author,
+    holdings: RecordSet,
+    author: SigningIdentity,
     made: VersionRecord,
     now: int,
-    origins: Iterable[tuple[Soundness, bytes]] = (),
+    origins: Iterable[tuple[VersionValidity, bytes]] = (),
     *,
     knows_origins: bool = True,
 ) -> tuple[SignedRecord, ...]:
@@ -275,7 +275,7 @@ def mark(
         r for r in marks if not any(b.header.kind == "revocation" for b in holdings.adverse_about({r.id}))
     ]
     inputs = [*((soundness(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
-    worst, wrong = max(inputs, key=lambda pair: pair[0], default=(Soundness.SOUND, b""))
+    worst, wrong = max(inputs, key=lambda pair: pair[0], default=(VersionValidity.SOUND, b""))
     ended = [record for record in standing if _cause_of(record) > worst]
     may_end = knows_origins and len(marks) < MARKS_MAX
     if ended and not (may_end and all(map(holdings.get, made.body.inputs))):
@@ -289,7 +289,7 @@ def mark(
     ):
         # Without a number, the mark could be the same record as one that was taken back in the same second.
         cause: dict[str, Parameter] = (
-            {"cause": OUT_OF_DATE, "number": len(marks)} if worst is Soundness.OUT_OF_DATE else {}
+            {"cause": OUT_OF_DATE, "number": len(marks)} if worst is VersionValidity.OUT_OF_DATE else {}
         )
         if not (OUT_OF_DATE in findings.codes if cause else findings.marked):
             body = Observation(NO_SALT, ANCESTOR_FAILED, parameters={"input": short(wrong), **cause})
@@ -300,37 +300,39 @@ def mark(
     return tuple(records)
 
 
-def marked_for_inputs(holdings: Holdings, version: VersionRecord, now: int) -> Soundness:
+def marked_for_inputs(holdings: RecordSet, version: VersionRecord, now: int) -> VersionValidity:
     """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
     effects, inputs = adverse_effects(holdings, version, now), set(map(short, version.body.inputs))
     held = holdings.get_all(effects.ids if effects is not None else (), Observation)
     marks = (r for r in held if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
-    return max(map(_cause_of, marks), default=Soundness.SOUND)
+    return max(map(_cause_of, marks), default=VersionValidity.SOUND)
 
 
-def _cause_of(observation: AnyRecord) -> Soundness:
-    return Soundness.OUT_OF_DATE if says_out_of_date(observation.body) else Soundness.WRONG
+def _cause_of(observation: AnyRecord) -> VersionValidity:
+    return VersionValidity.OUT_OF_DATE if says_out_of_date(observation.body) else VersionValidity.WRONG
 
 
-def soundness(holdings: Holdings, version: bytes, now: int) -> Soundness:
+def soundness(holdings: RecordSet, version: bytes, now: int) -> VersionValidity:
     if out_of_date(holdings, version, now):
-        return Soundness.OUT_OF_DATE
-    return Soundness.WRONG if is_wrong(holdings, version, now) else Soundness.SOUND
+        return VersionValidity.OUT_OF_DATE
+    return VersionValidity.WRONG if is_wrong(holdings, version, now) else VersionValidity.SOUND
 
 
-def is_wrong(holdings: Holdings, version: bytes, now: int) -> bool:
+def is_wrong(holdings: RecordSet, version: bytes, now: int) -> bool:
     """Whether a finding or a mark counts against a version now. Versions made from it are then to be marked."""
     # Most inputs have no adverse records, and need not be read again for this.
     if not holdings.adverse_about({version}):
         return False
-    record = holdings.get(version, Actuation)
+    record = holdings.get(version, MaterializationRecord)
     if record is None:
         return False
     findings = version_findings(holdings, record, now)
     return findings is not None and (bool(findings.codes) or findings.marked)
 
 
-def _marks_by(holdings: Holdings, author: Author, version: bytes) -> list[VerifiedRecord[Observation]]:
+def _marks_by(
+    holdings: RecordSet, author: SigningIdentity, version: bytes
+) -> list[VerifiedRecord[Observation]]:
     """The marks of a version that this node signed, including marks that it has taken back."""
     held = only(Observation, holdings.adverse_about({version}))
     return [r for r in held if r.header.key == author.signer.key_id and r.body.claim == ANCESTOR_FAILED]

@@ -15,11 +15,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.epochs import signers_missing, verify_proposed, without_idle
 from comity.attestation.authority.signing import Signer, key_id, merge_signatures
-from comity.attestation.state_machines.ballots import Choice, may_commit, may_prepare
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.ballots import BallotChoice, may_commit, may_prepare
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.governance import Commit, Epoch, NodeCertificate, Prepare
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import ASK_AHEAD_S, SIGNING_S_MAX
@@ -42,7 +42,7 @@ REASON: Final = "reason"
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class EpochDraft:
     """An epoch that could follow the newest one. It `is_signed` when it has all required signatures."""
 
     verified: VerifiedRecord[Epoch]
@@ -58,7 +58,7 @@ class Draft:
 
 
 @dataclass(frozen=True, slots=True)
-class Proposal:
+class ProposalComments:
     """The comments on a draft, which the members' nodes have signed.
 
     They help people, and let a ballot begin or not. No epoch is valid or invalid because of them.
@@ -75,7 +75,7 @@ class Proposal:
     declined: Mapping[str, str]
 
 
-def proposal_of(holdings: Holdings, draft: VerifiedRecord[Epoch]) -> Proposal:
+def proposal_of(holdings: RecordSet, draft: VerifiedRecord[Epoch]) -> ProposalComments:
     """The comments on a draft. Only its author can withdraw it, and say until when it is proposed."""
     ends = draft.body.started + SIGNING_S_MAX
     until, reason, withdrawn = 0, "", False
@@ -93,7 +93,7 @@ def proposal_of(holdings: Holdings, draft: VerifiedRecord[Epoch]) -> Proposal:
             end = record.body.parameters.get(UNTIL)
             until = max(until, end) if isinstance(end, int) else until
             reason = reason if withdrawn else why or reason
-    return Proposal(min(until or ends, ends), reason, withdrawn, declined)
+    return ProposalComments(min(until or ends, ends), reason, withdrawn, declined)
 
 
 class EpochDrafts:
@@ -105,14 +105,14 @@ class EpochDrafts:
         earlier: earlier keys of the node, in case the epoch names one of them.
     """
 
-    def __init__(self, author: Author, holdings: Holdings, earlier: Iterable[Signer] = ()) -> None:
+    def __init__(self, author: SigningIdentity, holdings: RecordSet, earlier: Iterable[Signer] = ()) -> None:
         self._author, self._certificate = replace(author, authority=None), author.authority
         self._signers = {signer.key_id: signer for signer in (author.signer, *earlier)}
         self._holdings = holdings
-        self._drafts: dict[bytes, Draft] = {}
+        self._drafts: dict[bytes, EpochDraft] = {}
 
     @property
-    def drafts(self) -> tuple[Draft, ...]:
+    def drafts(self) -> tuple[EpochDraft, ...]:
         """The drafts of the epoch after the newest one, with the signatures that have arrived, by their ids."""
         newest = self._holdings.newest
         overtaken = [i for i, draft in self._drafts.items() if draft.verified.body.previous != newest.id]
@@ -144,7 +144,9 @@ class EpochDrafts:
         if known is not None and merged.signatures == known.record.signatures:
             return False
         verified = verify_proposed(newest, merged)
-        self._drafts[record.id] = Draft(verified, not signers_missing(newest.body, verified.body, merged))
+        self._drafts[record.id] = EpochDraft(
+            verified, not signers_missing(newest.body, verified.body, merged)
+        )
         self._forget_old(member)
         return True
 
@@ -157,7 +159,7 @@ class EpochDrafts:
             if place >= DRAFTS_PER_MEMBER_MAX or size > DRAFT_BYTES_PER_MEMBER_MAX:
                 del self._drafts[draft.verified.id]
 
-    def _fully_signed(self) -> list[Draft]:
+    def _fully_signed(self) -> list[EpochDraft]:
         """The drafts of the next epoch that have all required signatures, the oldest first."""
         newest = self._holdings.newest.id
         signed = (draft for draft in self._drafts.values() if draft.is_signed)
@@ -201,7 +203,7 @@ class EpochDrafts:
             and self._should_open_ballot(current, now)
             and (preferred := self._preferred(ready, now)) is not None
         ):
-            open_now.append(Choice(current, preferred))
+            open_now.append(BallotChoice(current, preferred))
         # An old ballot is as good as a new one: a member that was away completes it, and nobody has to open another.
         for choice in sorted(open_now, reverse=True):
             draft = ready.get(choice.epoch)
@@ -240,7 +242,7 @@ class EpochDrafts:
             return None
         return float(self._holdings.epoch.body.started + (self._clock_ballot(now) + 1) * BALLOT_S)
 
-    def sign_as(self, author: Author) -> None:
+    def sign_as(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._certificate = author.authority
 
@@ -276,19 +278,21 @@ class EpochDrafts:
         # Ballots beyond the clock do not become more with time, so nobody has to pause.
         return ballots.owner(ballot) == member and (is_turn or ballot > self._clock_ballot(now))
 
-    def _preferred(self, ready: Mapping[bytes, Draft], now: int) -> bytes | None:
+    def _preferred(self, ready: Mapping[bytes, EpochDraft], now: int) -> bytes | None:
         """The draft to open a ballot with: the one that a quorum prepared last, else the oldest."""
         prepared = max((c for c in self._holdings.ballots.prepared if c.epoch in ready), default=None)
         if prepared is not None:
             return prepared.epoch
         return next((i for i, draft in ready.items() if self._is_wanted(draft, now)), None)
 
-    def _is_wanted(self, draft: Draft, now: int) -> bool:
+    def _is_wanted(self, draft: EpochDraft, now: int) -> bool:
         """Whether a draft may still be chosen: its author has not withdrawn it, and its time is not over."""
         proposal = proposal_of(self._holdings, draft.verified)
         return not proposal.withdrawn and now < proposal.until
 
-    def _sign_choice(self, voice: tuple[Signer, bytes], kind: str, choice: Choice, now: int) -> SignedRecord:
+    def _sign_choice(
+        self, voice: tuple[Signer, bytes], kind: str, choice: BallotChoice, now: int
+    ) -> SignedRecord:
         signer, certificate = voice
         form = Commit if kind == "commit" else Prepare
         previous = self._holdings.epoch.id
@@ -298,5 +302,5 @@ class EpochDrafts:
         return replace(self._author, signer=signer).write(kind, body, now, subject=(choice.epoch,))
 
 
-def _start_order(draft: Draft) -> tuple[int, bytes]:
+def _start_order(draft: EpochDraft) -> tuple[int, bytes]:
     return draft.started, draft.verified.id

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from comity.attestation.evaluation.adverse import takes_back
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
-def certificates_in_force(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
+def certificates_in_force(holdings: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
     """The certificates of members' nodes that are in force at `now` and not taken back, the newest first.
 
     Only the organization's own key can take its certificate back. Records by other members or by the organization's
@@ -31,7 +31,7 @@ def certificates_in_force(holdings: Holdings, now: int) -> list[VerifiedRecord[N
     return sorted(in_force, key=_signing_order, reverse=True)
 
 
-def ended_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
+def ended_certificates(holdings: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
     """The newest certificate of each node of the members that have none in force, if it has ended and nothing else.
 
     The organization may have signed a new one that has not arrived here. If so, only its own node can bring it.
@@ -46,7 +46,7 @@ def ended_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[Node
     return [record for record in ended if not _is_taken_back(record, holdings, now)]
 
 
-def former_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
+def former_certificates(holdings: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
     """The newest certificate of each node of the organizations that have left the coalition, also after its end.
 
     Such a node may have been away when the others changed the coalition. It learns from them that it has left. Nobody
@@ -63,17 +63,17 @@ def _signing_order(record: AnyRecord) -> tuple[int, int, bytes]:
     return record.header.at, record.header.number, record.id
 
 
-def _is_taken_back(certificate: AnyRecord, holdings: Holdings, now: int) -> bool:
+def _is_taken_back(certificate: AnyRecord, holdings: RecordSet, now: int) -> bool:
     adverse = holdings.state.adverse_about({certificate.id})
     return any(takes_back(record, certificate, {}, now) for record in adverse)
 
 
-def is_rooted(certificate: AnyRecord, holdings: Holdings) -> bool:
+def is_rooted(certificate: AnyRecord, holdings: RecordSet) -> bool:
     """Whether the newest epoch gives the organization the key that signed a certificate."""
     return certificate.root_key in holdings.epoch.organization_keys(certificate.member)
 
 
-def nodes_of_members(holdings: Holdings, now: int) -> dict[str, dict[str, VerifiedRecord[NodeCertificate]]]:
+def nodes_of_members(holdings: RecordSet, now: int) -> dict[str, dict[str, VerifiedRecord[NodeCertificate]]]:
     """The newest certificate in force of each node, by member and by the name of the node."""
     nodes: dict[str, dict[str, VerifiedRecord[NodeCertificate]]] = {}
     for record in certificates_in_force(holdings, now):

@@ -23,13 +23,13 @@ from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Gov
 from comity.attestation.evaluation.reporting_rights import credentials_above
 from comity.attestation.policy.rules import compile_rules, rule_beyond
 from comity.attestation.state_machines.accusation_index import AccusationIndex
-from comity.attestation.state_machines.acknowledgement_index import AcknowledgementIndex
-from comity.attestation.state_machines.ballots import Ballots
+from comity.attestation.state_machines.acknowledgement_index import AcknowledgmentIndex
+from comity.attestation.state_machines.ballots import BallotTracker
 from comity.attestation.state_machines.recent_records import RecentRecords
-from comity.attestation.state_machines.ticket_runs import Launches
-from comity.attestation.state_machines.tracked_intent import News
-from comity.protocol.bodies.accountability import Misbehaviour
-from comity.protocol.bodies.contradictions import RULES, Slot, round_of, slot_of
+from comity.attestation.state_machines.ticket_runs import TicketRunIndex
+from comity.attestation.state_machines.tracked_intent import NewRecordIndex
+from comity.protocol.bodies.accountability import MisbehaviorProof
+from comity.protocol.bodies.contradictions import RULES, VersionSlot, round_of, slot_of
 from comity.protocol.bodies.governance import (
     Comment,
     Credential,
@@ -40,14 +40,14 @@ from comity.protocol.bodies.governance import (
     Taxonomy,
 )
 from comity.protocol.decision_inputs.editions import Edition, engine_for, excess
-from comity.protocol.decision_inputs.governance_index import TAKING_BACK, State
-from comity.protocol.decision_inputs.launch_tickets import TicketOfMember, is_second_run
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK, GovernanceIndex
+from comity.protocol.decision_inputs.launch_tickets import MemberTicket, is_second_run
 from comity.protocol.decision_inputs.unread_records import read_brief
 from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_AHEAD_S
 from comity.protocol.serialization.body_decoding import B
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.kinds import KIND_OF, kinds_with
@@ -73,7 +73,7 @@ CONTRADICTIONS_MAX: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Admission:
+class AdmissionResult:
     """The result of offering records: each new record was admitted, parked or rejected."""
 
     admitted: tuple[AnyRecord, ...]
@@ -99,7 +99,7 @@ def require_rules(record: AnyRecord) -> None:
         compile_rules(record.body.rules)
 
 
-class Holdings:
+class RecordSet:
     """The records that one member holds in one coalition.
 
     Args:
@@ -117,13 +117,13 @@ class Holdings:
         engines: Mapping[bytes, Edition],
         load: Callable[[bytes], SignedRecord | None] | None = None,
         load_about: Callable[[bytes], Iterable[SignedRecord]] | None = None,
-        load_slot: Callable[[Slot], Iterable[SignedRecord]] | None = None,
-        load_launches: Callable[[TicketOfMember], Iterable[SignedRecord]] | None = None,
+        load_slot: Callable[[VersionSlot], Iterable[SignedRecord]] | None = None,
+        load_launches: Callable[[MemberTicket], Iterable[SignedRecord]] | None = None,
         *,
         examines: bool = True,
     ) -> None:
         self.directory = KeyDirectory()
-        self.state = State(read=self._read_stored)
+        self.state = GovernanceIndex(read=self._read_stored)
         self.engines = engines
         self._load = load
         self._load_about = load_about
@@ -133,7 +133,7 @@ class Holdings:
         self._coming: list[EpochState] = []
         self.domains: set[str] = set()
         """The domains in which members write or have written assets, with those of former members."""
-        self._ballots: Ballots | None = None
+        self._ballots: BallotTracker | None = None
         self._comment_ids: dict[tuple[bytes, str], list[bytes]] = {}
         self._engine_of_epoch: tuple[int, tuple[bytes, Edition]] | None = None
         self._execution = RecentRecords()
@@ -141,19 +141,19 @@ class Holdings:
         self._permits_read: OrderedDict[bytes, None] = OrderedDict()
         self._by_body: dict[tuple[str, bytes], bytes] = {}
         self._parking = WaitingRecords()
-        self._slots: OrderedDict[Slot, set[bytes]] = OrderedDict()
+        self._slots: OrderedDict[VersionSlot, set[bytes]] = OrderedDict()
         self._rounds: OrderedDict[bytes, bytes] = OrderedDict()
         self._contradictions: dict[str, list[tuple[bytes, bytes]]] = {}
         self.vouchers: dict[str, list[VoucherEntry]] = {}
         """The vouchers of each member, in ascending order."""
-        self.launches = Launches(load_launches)
+        self.launches = TicketRunIndex(load_launches)
         self.accused = AccusationIndex()
-        self.acknowledged = AcknowledgementIndex()
+        self.acknowledged = AcknowledgmentIndex()
         self.sets_aside: Callable[[bytes], bool] = lambda _: False
         """Whether this member does not rely on one of its own credentials for now. It changes no judgement."""
         self.holder = ""
         """The member whose node holds the records, if a node does."""
-        self._news = News()
+        self._news = NewRecordIndex()
         self._governance: Governance | None = None
 
     # Epochs
@@ -193,7 +193,7 @@ class Holdings:
         self.directory.admit_members(state.body.members, state.body.ballot_keys)
         (self._coming if is_early or self._coming else self._epochs).append(state)
         self.domains.update(domain for member in state.members.values() for domain in member.namespaces)
-        self._ballots = Ballots(state, (*self.state.of_kind("prepare"), *self.state.of_kind("commit")))
+        self._ballots = BallotTracker(state, (*self.state.of_kind("prepare"), *self.state.of_kind("commit")))
         self._governance = None
         return state
 
@@ -227,7 +227,7 @@ class Holdings:
         return self.ballots.epoch
 
     @property
-    def ballots(self) -> Ballots:
+    def ballots(self) -> BallotTracker:
         """The ballots on the epoch after the newest one."""
         if self._ballots is None:
             raise LocalProtocolError("no epoch has been loaded yet")
@@ -276,7 +276,7 @@ class Holdings:
             return False
         return any(self.holder in epoch.members for epoch in self._epochs)
 
-    def judging_by(self, governance: Governance) -> Holdings:
+    def judging_by(self, governance: Governance) -> RecordSet:
         """The same holdings, as if another governance were in force. They are for dry runs: do not add to them."""
         supposed = copy(self)
         supposed._governance = governance  # noqa: SLF001  # an object of this class
@@ -350,7 +350,7 @@ class Holdings:
         *,
         examined: bool = False,
         verified_before: bool = False,
-    ) -> Admission:
+    ) -> AdmissionResult:
         """Verify and hold records, and then the parked records that waited for them.
 
         A record is parked until its authority arrives: the certificate or credential for its key. Epochs, records of
@@ -396,7 +396,7 @@ class Holdings:
                     queue.append((unparked, its_sender, False))  # Its signature is always verified.
         admitted_ids = {record.id for record in admitted}
         still_parked = tuple(record for record in parked if record.id not in admitted_ids)
-        return Admission(tuple(admitted), still_parked, tuple(rejected))
+        return AdmissionResult(tuple(admitted), still_parked, tuple(rejected))
 
     def _missing_authority(self, record: SignedRecord) -> bytes | None:
         """The id of an authority that a record has to wait for, or None. Stored authorities are read first."""
@@ -546,14 +546,14 @@ class Holdings:
             self._note_contradiction(verified, min(version_ids))
             self._note_contradiction(verified, max(version_ids))
         self.launches.add(verified)
-        if is_a(verified, Misbehaviour):
+        if is_a(verified, MisbehaviorProof):
             self.accused.add(verified, self.directory)
         self.acknowledged.add(verified)
         self._news.add(verified)
 
-    def take_news(self) -> News:
+    def take_news(self) -> NewRecordIndex:
         """The records that were held since the last call."""
-        news, self._news = self._news, News()
+        news, self._news = self._news, NewRecordIndex()
         return news
 
     def _note_contradiction(self, verified: AnyRecord, other: bytes) -> None:
@@ -581,7 +581,7 @@ class Holdings:
         return tuple((one, other) for one, other in record_pairs if one is not None and other is not None)
 
     def _is_proved(self, pair: tuple[bytes, bytes]) -> bool:
-        proofs = only(Misbehaviour, self.state.adverse_about(pair))
+        proofs = only(MisbehaviorProof, self.state.adverse_about(pair))
         return any(proof.body.rule in RULES and proof.header.subject == pair for proof in proofs)
 
     def discounted(self, epoch: bytes) -> frozenset[str]:
@@ -589,7 +589,7 @@ class Holdings:
         state = next((state for state in reversed(self._epochs) if state.id == epoch), None)
         return self.accused.discounted(state) if state is not None else frozenset()
 
-    def promoted_in(self, slot: Slot) -> frozenset[bytes]:
+    def promoted_in(self, slot: VersionSlot) -> frozenset[bytes]:
         """Ids of the promoted actuations of a slot that are held or stored."""
         return frozenset(self._versions_in(slot))
 
@@ -621,7 +621,7 @@ class Holdings:
     def get(self, record_id: bytes | None) -> AnyRecord | None: ...
     @overload
     def get(self, record_id: bytes | None, form: type[B]) -> VerifiedRecord[B] | None: ...
-    def get(self, record_id: bytes | None, form: type[Form] = Form) -> AnyRecord | None:
+    def get(self, record_id: bytes | None, form: type[CanonicalStruct] = CanonicalStruct) -> AnyRecord | None:
         """A record that is held. If it is not in memory, it is loaded and verified again.
 
         Args:
@@ -653,14 +653,14 @@ class Holdings:
         if slot is None:
             return ()
         rival_ids = sorted(self._versions_in(slot) - {record.id})[:SLOT_RIVALS_MAX]
-        return tuple(self.get_all(rival_ids, Form))
+        return tuple(self.get_all(rival_ids, CanonicalStruct))
 
     def second_runs(self, intent: AnyRecord, tickets: Collection[AnyRecord]) -> tuple[AnyRecord, ...]:
         """Intents of other runs under the launch ticket of an intent, if that ticket is valid for one run only."""
-        others = self.get_all(self.launches.others(intent), Form)
+        others = self.get_all(self.launches.others(intent), CanonicalStruct)
         return tuple(run for run in others if any(is_second_run(intent, run, ticket) for ticket in tickets))
 
-    def _versions_in(self, slot: Slot) -> set[bytes]:
+    def _versions_in(self, slot: VersionSlot) -> set[bytes]:
         """The ids of the promoted versions of a slot: the first `SLOT_RIVALS_MAX` by id.
 
         The result is the cached set itself. The store is read once, and again if the slot has left the cache.
@@ -699,4 +699,4 @@ class Holdings:
         return self._held_about(subject)
 
     def _held_about(self, subject: bytes) -> tuple[AnyRecord, ...]:
-        return tuple(self.get_all(sorted(self._about.get(subject, ())), Form))
+        return tuple(self.get_all(sorted(self._about.get(subject, ())), CanonicalStruct))

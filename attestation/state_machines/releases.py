@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.attestation.authority.credentials import CredentialChain, bound_problem, read_chain
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.owners import transitions_for, was_member
 from comity.attestation.evaluation.reviews import is_person
@@ -30,9 +30,9 @@ from comity.attestation.state_machines.invalidation import (
     versions_before,
 )
 from comity.attestation.state_machines.pooling import approvals_under, offer_behind
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import chain_of
-from comity.protocol.bodies.execution import Actuation, Intent, Observation, Transition
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Transition
 from comity.protocol.bodies.governance import Policy, Suspension
 from comity.protocol.pooling.records import LET_GO
 from comity.protocol.serialization.envelope import SignedRecord
@@ -85,28 +85,30 @@ def subject_of(asset: str) -> bytes:
     return sha256(asset.encode())
 
 
-def agreement(author: Author, asset: str, member: str, not_after: int, at: int) -> SignedRecord:
+def agreement(author: SigningIdentity, asset: str, member: str, not_after: int, at: int) -> SignedRecord:
     """Sign that a member, or `EVERYBODY`, may get copies of an asset until a time."""
     body = Observation(salt=NO_SALT, claim=RELEASED_TO, not_after=not_after, parameters={MEMBER: member})
     return author.write("observation", body, at, subject=(subject_of(asset),), outcome="approved")
 
 
 def version_agreement(
-    author: Author, version: bytes, digest: bytes, member: str, not_after: int, at: int
+    author: SigningIdentity, version: bytes, digest: bytes, member: str, not_after: int, at: int
 ) -> SignedRecord:
     """Sign that a member, or `EVERYBODY`, may get a copy of one version, whose content has a digest, until a time."""
     body = Observation(NO_SALT, RELEASED_TO, shown=digest, not_after=not_after, parameters={MEMBER: member})
     return author.write("observation", body, at, subject=(version,), outcome="approved")
 
 
-def version_decline(author: Author, version: bytes, member: str, reason: str, at: int) -> SignedRecord:
+def version_decline(
+    author: SigningIdentity, version: bytes, member: str, reason: str, at: int
+) -> SignedRecord:
     """Sign that a member, or `EVERYBODY`, is to get no copy of one version."""
     body = Observation(NO_SALT, COPY_DECLINED, parameters={MEMBER: member, "reason": reason})
     return author.write("observation", body, at, subject=(version,), outcome="observed")
 
 
 def release(
-    author: Author,
+    author: SigningIdentity,
     made: AnyRecord,
     member: str,
     at: int,
@@ -127,7 +129,7 @@ def release(
 
 
 def first_fetch(
-    holdings: Holdings, author: Author, made: AnyRecord, member: str, permit: bytes, at: int
+    holdings: RecordSet, author: SigningIdentity, made: AnyRecord, member: str, permit: bytes, at: int
 ) -> SignedRecord:
     """Sign that the writer's node gives a member a version. It repeats the approvals of a result's release."""
     released = holdings.get(copy_record_id(holdings, made, member), Observation)
@@ -162,14 +164,14 @@ def only_allows_fetch(copy: Observation) -> bool:
 
 
 def _statements_on(
-    holdings: Holdings, version: AnyRecord, *, in_exchange: bool
+    holdings: RecordSet, version: AnyRecord, *, in_exchange: bool
 ) -> Iterator[VerifiedRecord[Observation]]:
     about = only(Observation, holdings.about(version.id))
     return (record for record in about if not (in_exchange and is_through_node(record.body)))
 
 
 def copy_record_id(
-    holdings: Holdings, made: AnyRecord, member: str, *, in_exchange: bool = False
+    holdings: RecordSet, made: AnyRecord, member: str, *, in_exchange: bool = False
 ) -> bytes | None:
     """The id of the record by which the writer says that a member gets a copy of a version; None if there is none.
 
@@ -180,17 +182,17 @@ def copy_record_id(
     return first.id if first is not None else None
 
 
-def has_fetched(holdings: Holdings, made: AnyRecord, member: str) -> bool:
+def has_fetched(holdings: RecordSet, made: AnyRecord, member: str) -> bool:
     return any(is_fetch(record.body) for record in _copy_records(holdings, made, member))
 
 
-def has_left_for(holdings: Holdings, made: AnyRecord, member: str) -> bool:
+def has_left_for(holdings: RecordSet, made: AnyRecord, member: str) -> bool:
     """Whether a version was copied for a member, or fetched by it."""
     return not all(only_allows_fetch(record.body) for record in _copy_records(holdings, made, member))
 
 
 def _copy_records(
-    holdings: Holdings, made: AnyRecord, member: str, *, in_exchange: bool = False
+    holdings: RecordSet, made: AnyRecord, member: str, *, in_exchange: bool = False
 ) -> Iterator[VerifiedRecord[Observation]]:
     statements = _statements_on(holdings, made, in_exchange=in_exchange)
     own = (
@@ -199,7 +201,7 @@ def _copy_records(
     return (record for record in own if _releases_to(record, member))
 
 
-def back_to_copy(holdings: Holdings, newest: VersionRecord, member: str) -> list[VersionRecord]:
+def back_to_copy(holdings: RecordSet, newest: VersionRecord, member: str) -> list[VersionRecord]:
     """The versions from one back to the newest that a member can have. Empty if it has none.
 
     Under `each_version` the member has the version that was copied last. Otherwise it is the version itself.
@@ -215,7 +217,7 @@ def back_to_copy(holdings: Holdings, newest: VersionRecord, member: str) -> list
     return []
 
 
-def _needs_own_approval(holdings: Holdings, version: VersionRecord, member: str) -> bool:
+def _needs_own_approval(holdings: RecordSet, version: VersionRecord, member: str) -> bool:
     """Whether a member gets a version only with an approval of its own, by the policy here or by the writer's word.
 
     Another coalition of the writer may ask for it. A version exists just before its store says that it waits, so the
@@ -231,11 +233,11 @@ def _needs_own_approval(holdings: Holdings, version: VersionRecord, member: str)
     )
 
 
-def _with_previous(holdings: Holdings, version: VersionRecord) -> list[VersionRecord]:
-    return [version, *holdings.get_all([version.body.previous], Actuation)]
+def _with_previous(holdings: RecordSet, version: VersionRecord) -> list[VersionRecord]:
+    return [version, *holdings.get_all([version.body.previous], MaterializationRecord)]
 
 
-def words_on_waiting(holdings: Holdings, newest: VersionRecord) -> Iterator[AnyRecord]:
+def words_on_waiting(holdings: RecordSet, newest: VersionRecord) -> Iterator[AnyRecord]:
     """The records by which a reader knows that a version, or the one before it, has waited."""
     for version in _with_previous(holdings, newest):
         for record in only(Observation, holdings.about(version.id)):
@@ -243,13 +245,13 @@ def words_on_waiting(holdings: Holdings, newest: VersionRecord) -> Iterator[AnyR
                 yield from (version, record)
 
 
-def recipients_waited_for(holdings: Holdings, version: AnyRecord) -> list[str]:
+def recipients_waited_for(holdings: RecordSet, version: AnyRecord) -> list[str]:
     """The members, or `EVERYBODY`, for which the writer's store has kept a version."""
     return recipients(holdings, version, COPY_WAITS)
 
 
 def recipients(
-    holdings: Holdings, version: AnyRecord, claim: str = RELEASED_TO, *, in_exchange: bool = False
+    holdings: RecordSet, version: AnyRecord, claim: str = RELEASED_TO, *, in_exchange: bool = False
 ) -> list[str]:
     """The members, or `EVERYBODY`, that the writer's node names in its records of copies of a version."""
     statements = _statements_on(holdings, version, in_exchange=in_exchange)
@@ -259,7 +261,7 @@ def recipients(
 
 
 def copy_answers(
-    holdings: Holdings, governance: Governance, made: VersionRecord, member: str, t: int
+    holdings: RecordSet, governance: Governance, made: VersionRecord, member: str, t: int
 ) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
     """The approvals and declines of a copy of one version that stand at t, each with the classes that it counts for.
 
@@ -281,16 +283,16 @@ def copy_answers(
 
 
 def classes_for_version(
-    holdings: Holdings, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
+    holdings: RecordSet, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
     """The classes in which a credential may approve one version. Only people of the writer's organization may."""
-    held = Chain(tuple(chain_of(credential, holdings)))
+    held = CredentialChain(tuple(chain_of(credential, holdings)))
     is_own = is_person(held) and all(link.member == version.member for link in held.links)
     return _approver_classes(holdings, governance, credential, version, t) if is_own else ()
 
 
 def release_needs(
-    holdings: Holdings, governance: Governance, version: VersionRecord, member: str, t: int
+    holdings: RecordSet, governance: Governance, version: VersionRecord, member: str, t: int
 ) -> ReleaseNeeds:
     """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count.
 
@@ -334,7 +336,7 @@ def release_needs(
     )
 
 
-def find_consenting_owners(holdings: Holdings, version: VersionRecord, member: str, t: int) -> set[str]:
+def find_consenting_owners(holdings: RecordSet, version: VersionRecord, member: str, t: int) -> set[str]:
     """Return the organizations that approve copies of a version's asset for a member at t, or have waived consent."""
     asset, state = version.body.asset, version.header.governance
     approving = {
@@ -348,7 +350,7 @@ def find_consenting_owners(holdings: Holdings, version: VersionRecord, member: s
 
 
 def agreements(
-    holdings: Holdings, records: Iterable[AnyRecord], t: int
+    holdings: RecordSet, records: Iterable[AnyRecord], t: int
 ) -> Iterator[VerifiedRecord[Observation]]:
     """Those of the records that agree to copies at t."""
     for observation in only(Observation, records):
@@ -357,7 +359,7 @@ def agreements(
             yield observation
 
 
-def has_results(holdings: Holdings) -> bool:
+def has_results(holdings: RecordSet) -> bool:
     """Whether any policy of the coalition, in force or not, asks for the approval of each version.
 
     Under a policy with tables, any site can ask for the approval of its answers.
@@ -369,14 +371,14 @@ def has_results(holdings: Holdings) -> bool:
 
 
 def may_let_go(
-    holdings: Holdings, governance: Governance, credential: bytes | None, answer: VersionRecord, t: int
+    holdings: RecordSet, governance: Governance, credential: bytes | None, answer: VersionRecord, t: int
 ) -> bool:
     """Whether a person may approve an answer: in a class that its offer asks for, or in any if it asks for none."""
     classes = set(classes_for_version(holdings, governance, credential, answer, t))
     return bool(classes.intersection(approvals_under(holdings, offer_behind(holdings, answer)) or classes))
 
 
-def is_let_go(holdings: Holdings, governance: Governance, answer: VersionRecord, t: int) -> bool:
+def is_let_go(holdings: RecordSet, governance: Governance, answer: VersionRecord, t: int) -> bool:
     """Whether a person has approved sending the figures that are withheld because of earlier answers."""
     for record in only(Observation, holdings.about(answer.id)):
         if (record.body.claim, record.header.outcome, record.role) != (LET_GO, "approved", "subject"):
@@ -392,7 +394,7 @@ def _releases_to(record: VerifiedRecord[Observation], member: str) -> bool:
     return record.body.claim == RELEASED_TO and record.body.parameters.get(MEMBER) in (member, EVERYBODY)
 
 
-def _is_in_force(holdings: Holdings, record: VerifiedRecord[Observation], t: int) -> bool:
+def _is_in_force(holdings: RecordSet, record: VerifiedRecord[Observation], t: int) -> bool:
     """Whether an agreement has not ended, and neither it nor the authority over its key was taken back."""
     if not record.header.at <= t < record.body.not_after:
         return False
@@ -400,7 +402,7 @@ def _is_in_force(holdings: Holdings, record: VerifiedRecord[Observation], t: int
     return not is_set_aside and _is_not_taken_back(holdings, record, t)
 
 
-def _is_not_taken_back(holdings: Holdings, record: AnyRecord, t: int) -> bool:
+def _is_not_taken_back(holdings: RecordSet, record: AnyRecord, t: int) -> bool:
     above = chain_of(record.authority, holdings)
     return not any(
         adverse.header.kind == "revocation"
@@ -410,7 +412,7 @@ def _is_not_taken_back(holdings: Holdings, record: AnyRecord, t: int) -> bool:
 
 
 def _approver_classes(
-    holdings: Holdings, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
+    holdings: RecordSet, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
     """The classes of authority for which a credential approves. Nobody approves copies of their own work.
 
@@ -422,9 +424,9 @@ def _approver_classes(
         return ()
     links = {link.id: link for link in chain_of(credential, holdings)}
     held = read_chain(credential, links, governance.epoch, governance.taxonomy, t)
-    if not isinstance(held, Chain):
+    if not isinstance(held, CredentialChain):
         return ()
-    requester = Chain(tuple(chain_of(intent.body.credential, holdings)))
+    requester = CredentialChain(tuple(chain_of(intent.body.credential, holdings)))
     if held.subjects & requester.subjects or held.keys & requester.keys:
         return ()
     beyond = bound_problem(held, "approve", version.body.asset, state.realm, state.purpose)
@@ -432,7 +434,7 @@ def _approver_classes(
 
 
 def _transitions(
-    holdings: Holdings, asset: str, purpose: str, t: int
+    holdings: RecordSet, asset: str, purpose: str, t: int
 ) -> Iterator[VerifiedRecord[Transition]]:
     """The transitions for an asset and purpose that are neither ended, revoked nor suspended at t."""
     by_id = {record.id: record for record in holdings.every(Transition)}
@@ -440,7 +442,7 @@ def _transitions(
     return (record for record in applying if _is_not_taken_back(holdings, record, t))
 
 
-def lets_cross(holdings: Holdings, owner: str, to: bytes, asset: str, purpose: str, t: int) -> bool:
+def lets_cross(holdings: RecordSet, owner: str, to: bytes, asset: str, purpose: str, t: int) -> bool:
     """Whether an owner agrees at t that its data cross into another coalition, into all assets of a pattern."""
     for record in _transitions(holdings, asset, purpose, t):
         body = record.body

@@ -20,14 +20,14 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.evaluation.reviews import is_statement
 from comity.attestation.evaluation.tally import (
-    PermittedByQuorum,
-    RefusedByQuorum,
-    Undecided,
+    PermitTally,
+    RefusalTally,
+    UndecidedTally,
     contradicted,
     could_be_more,
     countable,
@@ -35,11 +35,11 @@ from comity.attestation.evaluation.tally import (
     tally,
 )
 from comity.attestation.state_machines.evaluation_context import adverse_to, build_case
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.tracked_intent import (
     ENDED,
     UNDECIDED,
-    Standing,
+    IntentStatus,
     TrackedIntent,
     decisive,
     next_batch,
@@ -47,14 +47,14 @@ from comity.attestation.state_machines.tracked_intent import (
 )
 from comity.attestation.state_machines.vote_request_records import (
     VOTES_WAIT_S,
-    RecordsForAsk,
+    VoteRequestRecords,
     attached_to,
     gather,
     records_within,
     votes_wait_s,
 )
 from comity.protocol.bodies.execution import Claim, Intent, Observation, Permit, Refusal, Vote
-from comity.protocol.bodies.outcome import Mode, union
+from comity.protocol.bodies.outcome import OutcomeKind, union
 from comity.protocol.decision_inputs.record_dependencies import lineage_of
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import (
@@ -142,14 +142,14 @@ class VoterAbstained:
 
 
 @dataclass(frozen=True, slots=True)
-class NewsArrived:
+class UpdatesArrived:
     """Records were admitted, or members became reachable: deferred intents may go on."""
 
     members: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class AskAgain:
+class RevoteRequested:
     """Open a new t for an intent now: its permit expired unused, or an operator wants it."""
 
     intent: bytes
@@ -180,8 +180,8 @@ Event: TypeAlias = (
     | EvidenceArrived
     | VoteArrived
     | VoterAbstained
-    | NewsArrived
-    | AskAgain
+    | UpdatesArrived
+    | RevoteRequested
     | IntentWithdrawn
     | PermitNarrowed
     | TimePassed
@@ -189,14 +189,14 @@ Event: TypeAlias = (
 
 
 @dataclass(frozen=True, slots=True)
-class StoreOwn:
+class StoreOwnRecords:
     """Commit these own records to the store before any effect that follows."""
 
     records: tuple[SignedRecord, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class SendAsk:
+class SendVoteRequest:
     """Ask these members (the own one among them). `attached` are the execution records that the ask names."""
 
     ask: SignedRecord
@@ -205,9 +205,9 @@ class SendAsk:
 
 
 @dataclass(frozen=True, slots=True)
-class StandingChanged:
+class StatusChanged:
     intent: bytes
-    standing: Standing
+    standing: IntentStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +217,7 @@ class WakeAt:
     at: float
 
 
-Effect: TypeAlias = StoreOwn | SendAsk | StandingChanged | WakeAt
+Effect: TypeAlias = StoreOwnRecords | SendVoteRequest | StatusChanged | WakeAt
 
 
 class Requester:
@@ -232,8 +232,8 @@ class Requester:
 
     def __init__(
         self,
-        author: Author,
-        holdings: Holdings,
+        author: SigningIdentity,
+        holdings: RecordSet,
         started: int,
         load: Callable[[bytes], TrackedIntent | None] | None = None,
     ) -> None:
@@ -246,7 +246,7 @@ class Requester:
         self._by_ask: dict[bytes, bytes] = {}
         self._turn = 0
 
-    def sign_as(self, author: Author) -> None:
+    def sign_as(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._author = author
 
@@ -300,9 +300,9 @@ class Requester:
                 return self._count_vote(now, event)
             case VoterAbstained():
                 return self._take_decline(now, event)
-            case NewsArrived():
+            case UpdatesArrived():
                 return self._take_news(now, event.members)
-            case AskAgain():
+            case RevoteRequested():
                 return self._ask_again(now, event.intent)
             case IntentWithdrawn():
                 return self._withdraw(event.intent)
@@ -325,7 +325,7 @@ class Requester:
             raise LocalProtocolError("an intent created by this node failed verification")
         known = self.tracked(intent.id)
         if known is not None:
-            return (StandingChanged(intent.id, known.standing),)
+            return (StatusChanged(intent.id, known.standing),)
         verified_offers = (self._holdings.get(record.id) for record in event.offered)
         offered = tuple(record for record in verified_offers if record is not None)
         tracked = TrackedIntent(
@@ -339,7 +339,7 @@ class Requester:
         self._remember(tracked)
         admitted = (verified.record for verified in admission.admitted)
         unparked = (record for record in admitted if record not in event.offered and record.id != intent.id)
-        stored = StoreOwn((*event.offered, *unparked, event.intent))
+        stored = StoreOwnRecords((*event.offered, *unparked, event.intent))
         if event.asks:
             # The process is starting and sends nothing yet. The wait for votes begins when the ask can be sent.
             tracked.standing, tracked.ask_next = "held", now
@@ -364,7 +364,7 @@ class Requester:
         if tracked.standing == "asking" and not event.asks:
             # A set, even an empty one, marks news to look at when the open ask is over.
             tracked.meanwhile = tracked.meanwhile or set()
-        stored = StoreOwn((event.attestation,))
+        stored = StoreOwnRecords((event.attestation,))
         must_ask = event.asks or (tracked.is_waiting() and self._judgement_changes(now, tracked))
         return (stored, *self._ask(now, tracked)) if must_ask else (stored,)
 
@@ -401,8 +401,8 @@ class Requester:
         self._remember(tracked)
         self._by_ask[ask.id] = tracked.intent.id
         return (
-            StoreOwn((ask.record,)),
-            SendAsk(ask.record, tracked.attached, tuple(sorted(epoch.members))),
+            StoreOwnRecords((ask.record,)),
+            SendVoteRequest(ask.record, tracked.attached, tuple(sorted(epoch.members))),
             WakeAt(tracked.waits_until),
         )
 
@@ -449,7 +449,7 @@ class Requester:
         )
         sent.update(record.id for record in lacked)
         attached = tuple({record.id: record for record in (*first_attached, *lacked)}.values())
-        resend = SendAsk(tracked.ask.record, attached, (event.member,))
+        resend = SendVoteRequest(tracked.ask.record, attached, (event.member,))
         # The wait for votes starts again, within the time in which members vote on this t: the voter may lack more
         # records than it can name or one frame can hold.
         until = min(now + votes_wait_s(attached), tracked.asked_at + ASK_PAST_S - ASK_AHEAD_S)
@@ -476,12 +476,12 @@ class Requester:
             return ()
         discounted = self._holdings.discounted(epoch.id)
         result = tally(votes, tracked.ask, tracked.intent, epoch, discounted)
-        if isinstance(result, PermittedByQuorum) and tracked.together:
+        if isinstance(result, PermitTally) and tracked.together:
             result = left_to_wait_for(result, votes, tracked.ask, tracked.intent, epoch, discounted) or result
-        if isinstance(result, PermittedByQuorum):
+        if isinstance(result, PermitTally):
             silent = frozenset(epoch.members) - answered
             return self._permit_or_wait(now, tracked, result, silent, discounted, is_final=is_final)
-        if isinstance(result, RefusedByQuorum):
+        if isinstance(result, RefusalTally):
             return self._refuse(tracked, result)
         if not is_final:
             return ()
@@ -491,7 +491,7 @@ class Requester:
         self,
         now: float,
         tracked: TrackedIntent,
-        permitted: PermittedByQuorum,
+        permitted: PermitTally,
         silent: frozenset[str],
         discounted: frozenset[str],
         *,
@@ -508,19 +508,19 @@ class Requester:
         if has_suspect_vote:
             # A false vote does no harm to a claim. But no bundle with it can be judged again.
             honest = tally(votes, ask, tracked.intent, epoch, discounted | suspects)
-            if isinstance(honest, PermittedByQuorum) and honest.claims == permitted.claims:
+            if isinstance(honest, PermitTally) and honest.claims == permitted.claims:
                 permitted = honest
             elif not is_final:
                 return ()
             elif silent and now < tracked.asked_at + BETTER_VOTES_S:
                 tracked.waits_until = now + votes_wait_s(tracked.attached)
-                resend = SendAsk(ask.record, tracked.attached, tuple(sorted(silent)))
+                resend = SendVoteRequest(ask.record, tracked.attached, tuple(sorted(silent)))
                 return (resend, WakeAt(tracked.waits_until))
         if not is_final and could_be_more(permitted, votes, ask, tracked.intent, epoch, silent, discounted):
             return ()
         return self._permit(tracked, permitted)
 
-    def _permit(self, tracked: TrackedIntent, permitted: PermittedByQuorum) -> tuple[Effect, ...]:
+    def _permit(self, tracked: TrackedIntent, permitted: PermitTally) -> tuple[Effect, ...]:
         ask = tracked.last_ask()
         epoch = self._holdings.epoch
         body = Permit(
@@ -541,7 +541,7 @@ class Requester:
         tracked.causes = union(tuple(causes))
         tracked.needs = ()
         stored = (*tracked.signed_votes(), tracked.permit.record)
-        return (StoreOwn(stored), *self._settle(tracked, "permitted"))
+        return (StoreOwnRecords(stored), *self._settle(tracked, "permitted"))
 
     def _narrow(self, event: PermitNarrowed) -> tuple[Effect, ...]:
         """Replace a permit by a narrower one with the same votes. Its later time says that it is the newer one."""
@@ -551,9 +551,9 @@ class Requester:
         body = msgspec.structs.replace(tracked.permit.body, salt=NO_SALT, claims=event.claims)
         tracked.permit = self._sign(tracked, body, tracked.permit.header.at + 1)
         self._holdings.hold(tracked.permit)
-        return (StoreOwn((tracked.permit.record,)),)
+        return (StoreOwnRecords((tracked.permit.record,)),)
 
-    def _refuse(self, tracked: TrackedIntent, refused: RefusedByQuorum) -> tuple[Effect, ...]:
+    def _refuse(self, tracked: TrackedIntent, refused: RefusalTally) -> tuple[Effect, ...]:
         ask = tracked.last_ask()
         epoch = self._holdings.epoch
         body = Refusal(
@@ -569,7 +569,7 @@ class Requester:
         self._holdings.hold(tracked.refusal)
         tracked.causes, tracked.needs = refused.causes, ()
         stored = (*tracked.signed_votes(), tracked.refusal.record)
-        return (StoreOwn(stored), *self._settle(tracked, "refused"))
+        return (StoreOwnRecords(stored), *self._settle(tracked, "refused"))
 
     def _sign(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
         """Sign a record about an intent. It is not held yet."""
@@ -579,7 +579,7 @@ class Requester:
         )
 
     def _defer(
-        self, now: float, tracked: TrackedIntent, undecided: Undecided, quorum: int
+        self, now: float, tracked: TrackedIntent, undecided: UndecidedTally, quorum: int
     ) -> tuple[Effect, ...]:
         """Let an intent wait: `held` if fewer than a quorum voted, else `deferred`. After its last ask it expires.
 
@@ -591,7 +591,7 @@ class Requester:
         if tracked.asks >= ASKS_PER_INTENT_MAX:
             # That was the last ask. Its causes and needs can still be shown.
             return self._expire(tracked)
-        standing: Standing = "held" if len(undecided.votes) < quorum else "deferred"
+        standing: IntentStatus = "held" if len(undecided.votes) < quorum else "deferred"
         lacks_votes = len(tracked.votes) < len(self._holdings.epoch.members)
         # This ends the intent even if all members have voted and no news ever arrives.
         timers = [WakeAt(float(tracked.intent.header.at + ASK_AGE_S_MAX + 1))]
@@ -618,21 +618,21 @@ class Requester:
     def _own_vote_refuses(self, tracked: TrackedIntent) -> bool:
         own_vote = tracked.votes.get(self._author.member)
         return own_vote is not None and any(
-            judgement.outcome.mode == Mode.REFUSE for judgement in own_vote.body.judgements
+            judgement.outcome.mode == OutcomeKind.REFUSE for judgement in own_vote.body.judgements
         )
 
-    def _settle(self, tracked: TrackedIntent, standing: Standing) -> tuple[Effect, ...]:
+    def _settle(self, tracked: TrackedIntent, standing: IntentStatus) -> tuple[Effect, ...]:
         tracked.standing = standing
         self._remember(tracked)
         if tracked.ask is not None:
             # Votes that arrive later are ignored.
             self._by_ask.pop(tracked.ask.id, None)
-        return (StandingChanged(tracked.intent.id, standing),)
+        return (StatusChanged(tracked.intent.id, standing),)
 
     def _expire(self, tracked: TrackedIntent) -> tuple[Effect, ...]:
         """End an intent without a decision. The last votes are stored, so people can see what was missing."""
         tracked.ask_next = None
-        return (StoreOwn(tracked.signed_votes()), *self._settle(tracked, "expired"))
+        return (StoreOwnRecords(tracked.signed_votes()), *self._settle(tracked, "expired"))
 
     def _take_news(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
         """Apply news to waiting intents, and to intents with an open ask when that ask is over."""
@@ -697,11 +697,11 @@ class Requester:
             return True
         ask = self._sign(tracked, relied.ask(tracked.intent.id, self._holdings.epoch, int(now)), int(now))
         judgement = judge(build_case(governance, self._holdings, tracked.intent, ask, relied.all()))
-        if isinstance(judgement, Fault):
+        if isinstance(judgement, EvaluationFault):
             return True
         return decisive(judgement.classes) != decisive(own_vote.body.judgements)
 
-    def _ids_at_hand(self, tracked: TrackedIntent, gathered: RecordsForAsk) -> frozenset[bytes]:
+    def _ids_at_hand(self, tracked: TrackedIntent, gathered: VoteRequestRecords) -> frozenset[bytes]:
         """The ids of the records that an ask can rely on, and of the adverse records against them.
 
         Adverse records are included, because people must not be asked to approve an intent that is refused.
@@ -734,7 +734,7 @@ class Requester:
             return ()
         tracked.ask_next = None
         tracked.needs = ()
-        return (StoreOwn(tracked.signed_votes()), *self._settle(tracked, "withdrawn"))
+        return (StoreOwnRecords(tracked.signed_votes()), *self._settle(tracked, "withdrawn"))
 
     def _tick(self, now: float) -> tuple[Effect, ...]:
         """Conclude the asks whose wait is over, expire old intents, and send one batch of the asks that are due."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
-from comity.attestation.authority.credentials import Chain
+from comity.attestation.authority.credentials import CredentialChain
 from comity.attestation.evaluation.claims import columns_outside
 from comity.attestation.evaluation.evaluation_context import AssumedNeeds, CompiledPolicy, Governance
 from comity.attestation.evaluation.inherited_classes import labels_of
@@ -27,11 +27,11 @@ from comity.attestation.policy.engine import (
 from comity.attestation.policy.obligation_columns import with_copies
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.invalidation import VersionRecord, is_as_strict
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import chain_of
-from comity.protocol.bodies.execution import Actuation, Ask, Intent, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, VoteRequest
 from comity.protocol.bodies.governance import OwnerPolicy
-from comity.protocol.bodies.outcome import Mode, Obligation, Outcome, union
+from comity.protocol.bodies.outcome import Obligation, Outcome, OutcomeKind, union
 from comity.protocol.decision_inputs.column_classes import column_key
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
@@ -40,7 +40,7 @@ from comity.protocol.serialization.name_escaping import column_as_written
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def columns_withheld(holdings: Holdings, governance: Governance, made: VersionRecord) -> tuple[str, ...]:
+def columns_withheld(holdings: RecordSet, governance: Governance, made: VersionRecord) -> tuple[str, ...]:
     """The columns of a version that policies withhold, and that those of its time did not withhold.
 
     The rules see the step that made the version, its purpose and its governance state. Approvals, reviews, a ticket and
@@ -65,7 +65,7 @@ def columns_withheld(holdings: Holdings, governance: Governance, made: VersionRe
 
 
 def _withheld(
-    holdings: Holdings, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
+    holdings: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> set[str]:
     """The columns of a version that any policy of a governance withholds."""
     if not governance.governs(version.body.asset):
@@ -79,7 +79,7 @@ def _columns_outside(outcomes: Iterable[Outcome], version: VersionRecord) -> set
 
 
 @dataclass(frozen=True, slots=True)
-class StricterRules:
+class AddedRestrictions:
     """The ways in which today's rules are stricter with a version than the rules of its permit."""
 
     refuses: bool = False
@@ -88,12 +88,12 @@ class StricterRules:
 
 
 def stricter_since(
-    holdings: Holdings,
+    holdings: RecordSet,
     governance: Governance,
     version: VersionRecord,
     intent: VerifiedRecord[Intent],
     permit: VerifiedRecord[Permit],
-) -> StricterRules:
+) -> AddedRestrictions:
     """Compare the policies and owners' rules in force with those of a version's permit, as in `columns_withheld`.
 
     Only additions count: a new refusal, columns that are newly withheld or unlisted, and obligations that no earlier
@@ -103,7 +103,7 @@ def stricter_since(
     epoch = holdings.epochs[permit.body.epoch]
     is_same = set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}
     if is_same and not owners_with_new_rules(holdings, intent, permit):
-        return StricterRules()
+        return AddedRestrictions()
     earlier = governance if is_same else holdings.governance_at(epoch)
     now = _outcomes(holdings, governance, version, intent, _owners_rules(holdings, intent))
     then = (
@@ -113,7 +113,7 @@ def stricter_since(
     columns |= _no_longer_listed(governance, earlier, version, intent)
     met = [obligation for outcome in then for obligation in _obligations_by_column(outcome, version)]
     wanted = (obligation for outcome in now for obligation in _obligations_by_column(outcome, version))
-    return StricterRules(
+    return AddedRestrictions(
         _refuses(now) and not _refuses(then),
         tuple(name for name in version.body.content.columns if name in columns),
         union(tuple(new for new in wanted if not any(_meets(old, new) for old in met))),
@@ -121,7 +121,7 @@ def stricter_since(
 
 
 def would_withhold(
-    holdings: Holdings, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
+    holdings: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> bool:
     """Whether the policies of a coalition that never decided on a version would withhold anything of it."""
     outcomes = _outcomes(holdings, governance, version, intent, ())
@@ -155,7 +155,7 @@ def columns_listed(governance: Governance, asset: str) -> tuple[str, ...]:
 
 
 def _refuses(outcomes: Iterable[Outcome]) -> bool:
-    return any(outcome.mode is Mode.REFUSE for outcome in outcomes)
+    return any(outcome.mode is OutcomeKind.REFUSE for outcome in outcomes)
 
 
 def _obligations_by_column(outcome: Outcome, version: VersionRecord) -> Iterator[Obligation]:
@@ -178,23 +178,27 @@ def _meets(applied: Obligation, wanted: Obligation) -> bool:
     return applied == wanted or is_as_strict(applied, wanted)
 
 
-def _owners_rules(holdings: Holdings, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[OwnerPolicy]]:
+def _owners_rules(holdings: RecordSet, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[OwnerPolicy]]:
     """The rules in force of the owners of an intent's inputs."""
     in_force = {
         rules.id: rules for rules in holdings.every(OwnerPolicy) if not holdings.state.successors(rules)
     }
-    inputs = holdings.get_all(intent.body.inputs() if in_force else (), Actuation)
+    inputs = holdings.get_all(intent.body.inputs() if in_force else (), MaterializationRecord)
     owners = {owner for read in inputs if read.header.governance for owner in read.header.governance.owners}
     return [rules for owner, rules in owner_policies(in_force, holdings.epoch).items() if owner in owners]
 
 
-def _rules_relied_on(holdings: Holdings, permit: VerifiedRecord[Permit]) -> list[VerifiedRecord[OwnerPolicy]]:
-    relied = {record for ask in holdings.get_all([permit.body.ask], Ask) for record in ask.body.relied}
+def _rules_relied_on(
+    holdings: RecordSet, permit: VerifiedRecord[Permit]
+) -> list[VerifiedRecord[OwnerPolicy]]:
+    relied = {
+        record for ask in holdings.get_all([permit.body.ask], VoteRequest) for record in ask.body.relied
+    }
     return [rules for rules in holdings.every(OwnerPolicy) if rules.id in relied]
 
 
 def owners_with_new_rules(
-    holdings: Holdings, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
+    holdings: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
 ) -> list[str]:
     """The owners of an intent's inputs whose rules in force the ask of a permit did not name."""
     in_force = _owners_rules(holdings, intent)
@@ -203,7 +207,7 @@ def owners_with_new_rules(
 
 
 def _outcomes(
-    holdings: Holdings,
+    holdings: RecordSet,
     governance: Governance,
     version: VersionRecord,
     intent: VerifiedRecord[Intent],
@@ -237,7 +241,7 @@ def _outcomes(
 
 
 def _policy_request(
-    holdings: Holdings,
+    holdings: RecordSet,
     governance: Governance,
     bundle: CompiledPolicy,
     version: VersionRecord,
@@ -258,7 +262,7 @@ def _policy_request(
     return PolicyRequest(
         subject=intent.body.requester,
         member=version.member,
-        kind=Chain(links).own.subject_kind if links else "automation",
+        kind=CredentialChain(links).own.subject_kind if links else "automation",
         classes=state.authority_classes,
         class_parents={c.name: c.within for c in governance.taxonomy.classes if c.within is not None},
         asset=asset,

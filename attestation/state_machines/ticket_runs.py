@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.launch_tickets import TicketOfMember, ticket_named
+from comity.protocol.decision_inputs.launch_tickets import MemberTicket, ticket_named
 from comity.protocol.serialization.body_decoding import decoded
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, is_a
@@ -23,14 +23,14 @@ TICKETS_HELD_MAX: Final = 16_384
 """Tickets in memory. Tickets expire, and the store still has those that are forgotten here."""
 
 
-class Launches:
+class TicketRunIndex:
     """`load` finds the stored intents under a ticket, one for each of the first `RUNS_PER_TICKET_MAX` runs."""
 
-    def __init__(self, load: Callable[[TicketOfMember], Iterable[SignedRecord]] | None = None) -> None:
+    def __init__(self, load: Callable[[MemberTicket], Iterable[SignedRecord]] | None = None) -> None:
         self._load = load
-        self._runs: OrderedDict[TicketOfMember, dict[str, bytes]] = OrderedDict()
+        self._runs: OrderedDict[MemberTicket, dict[str, bytes]] = OrderedDict()
 
-    def add(self, record: AnyRecord) -> TicketOfMember | None:
+    def add(self, record: AnyRecord) -> MemberTicket | None:
         """Add an intent. Returns its ticket if it is the first intent of one of the runs that are kept."""
         ticket = ticket_named(record)
         if ticket is None or not is_a(record, Intent):
@@ -57,7 +57,7 @@ class Launches:
         """The first run that was found under a ticket; None if there was no run."""
         return next(iter(self._runs_under((member, ticket))), None)
 
-    def _runs_under(self, key: TicketOfMember) -> dict[str, bytes]:
+    def _runs_under(self, key: MemberTicket) -> dict[str, bytes]:
         runs = self._runs.get(key)
         if runs is None:
             runs = self._runs[key] = {}

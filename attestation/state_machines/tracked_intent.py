@@ -11,13 +11,13 @@ from typing import Final, Literal, TypeAlias
 
 from comity.attestation.evaluation.tally import VoteRecord
 from comity.protocol.bodies.execution import (
-    Ask,
     Attestation,
-    ClassJudgement,
+    GroupEvaluation,
     Intent,
     Permit,
     Refusal,
     Transition,
+    VoteRequest,
 )
 from comity.protocol.bodies.governance import Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.bodies.outcome import Cause, Need
@@ -33,15 +33,17 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
 
-Standing: TypeAlias = Literal["asking", "permitted", "refused", "deferred", "held", "expired", "withdrawn"]
+IntentStatus: TypeAlias = Literal[
+    "asking", "permitted", "refused", "deferred", "held", "expired", "withdrawn"
+]
 """The standing of an intent. `held` means that fewer members than a quorum answered.
 
 It is a local state, and the node goes on by itself under the same intent."""
-WAITING: Final[frozenset[Standing]] = frozenset({"deferred", "held"})
+WAITING: Final[frozenset[IntentStatus]] = frozenset({"deferred", "held"})
 """The standings of intents that wait for news, or for the time of their next ask."""
-UNDECIDED: Final[frozenset[Standing]] = frozenset({"asking", *WAITING})
+UNDECIDED: Final[frozenset[IntentStatus]] = frozenset({"asking", *WAITING})
 """The standings of intents that may still be decided."""
-ENDED: Final[frozenset[Standing]] = frozenset({"refused", "expired", "withdrawn"})
+ENDED: Final[frozenset[IntentStatus]] = frozenset({"refused", "expired", "withdrawn"})
 """The standings that never change again. A permitted intent is not among them: it may be asked for again."""
 
 TOGETHER_MIN: Final = 3
@@ -70,8 +72,8 @@ class TrackedIntent:
     after: int = 0
     together: bool = False
     collects: bool = False
-    standing: Standing = "asking"
-    ask: VerifiedRecord[Ask] | None = None
+    standing: IntentStatus = "asking"
+    ask: VerifiedRecord[VoteRequest] | None = None
     attached: tuple[SignedRecord, ...] = ()
     considered: frozenset[bytes] = frozenset()
     awaited: frozenset[bytes | str] = frozenset()
@@ -127,7 +129,7 @@ class TrackedIntent:
         """Whether a member was sent records that it lacked, and has not voted yet."""
         return any(sent and member not in self.votes for member, sent in self.resent.items())
 
-    def last_ask(self) -> VerifiedRecord[Ask]:
+    def last_ask(self) -> VerifiedRecord[VoteRequest]:
         """The ask that settles the intent. Raises `LocalProtocolError` if there was no ask."""
         if self.ask is None:
             raise LocalProtocolError(
@@ -137,7 +139,7 @@ class TrackedIntent:
         return self.ask
 
 
-class News:
+class NewRecordIndex:
     """The ids of records that arrived since the last look at the waiting intents, and the things that they speak of.
 
     Hundreds of intents may wait, and gathering the records for one of them takes longer than admitting a record. So the
@@ -186,7 +188,7 @@ def next_batch(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
     return waiting[: max(TOGETHER_MIN, len(waiting) // EVENTS_MAX)]
 
 
-def decisive(judgements: Iterable[ClassJudgement]) -> tuple[tuple[object, ...], ...]:
+def decisive(judgements: Iterable[GroupEvaluation]) -> tuple[tuple[object, ...], ...]:
     """The parts of judgements that can change a decision. Notes and weights alone change nothing."""
     return tuple(
         (j.outcome.mode, j.outcome.extent, j.outcome.obligations, j.outcome.needs, j.live) for j in judgements

@@ -21,27 +21,27 @@ from comity.attestation.evaluation.evidence import names_software
 from comity.attestation.evaluation.reporting_rights import ReportingRights
 from comity.attestation.evaluation.reviews import is_statement
 from comity.attestation.state_machines.evaluation_context import adverse_to
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import (
     certificate_of,
     chain_of,
 )
 from comity.attestation.state_machines.voucher_lookup import keys_needed, vouchers_for
 from comity.protocol.bodies.execution import (
-    Actuation,
-    Ask,
     Attestation,
     Intent,
+    MaterializationRecord,
     Observation,
     ScopeEpoch,
     Transition,
     Verification,
+    VoteRequest,
 )
 from comity.protocol.bodies.governance import Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, authors_of, covers
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.record_dependencies import lineage_of
-from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, Voucher
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
     ASK_BYTES_MAX,
@@ -66,7 +66,7 @@ RECORDS_PER_S: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
-class RecordsForAsk:
+class VoteRequestRecords:
     """The records that an ask can rely on.
 
     Attributes:
@@ -85,14 +85,16 @@ class RecordsForAsk:
     def all(self) -> dict[bytes, AnyRecord]:
         return {**self.lineage, **self.named, **self.epochs}
 
-    def ask(self, intent: bytes, epoch: EpochState, t: int) -> Ask:
+    def ask(self, intent: bytes, epoch: EpochState, t: int) -> VoteRequest:
         epochs = (ScopeEpoch(scope=epoch.coalition, epoch=epoch.id),)
-        return Ask(NO_SALT, intent, t, epochs, relied=tuple(sorted(self.named)), lineage=bool(self.lineage))
+        return VoteRequest(
+            NO_SALT, intent, t, epochs, relied=tuple(sorted(self.named)), lineage=bool(self.lineage)
+        )
 
 
 def gather(
-    intent: VerifiedRecord[Intent], holdings: Holdings, t: int, offered: Iterable[AnyRecord] = ()
-) -> RecordsForAsk:
+    intent: VerifiedRecord[Intent], holdings: RecordSet, t: int, offered: Iterable[AnyRecord] = ()
+) -> VoteRequestRecords:
     """The records for an ask at t, in whole seconds. `offered` came with the intent: a launch ticket, evidence.
 
     At most `RELIED_MAX` are named, in this order: credentials, offered records, owners' newest rules, vouchers, then
@@ -127,7 +129,7 @@ def gather(
             for record in certificate_of(actuation_id, holdings):
                 take(record)
         lineage = {}
-    states = (version.header.governance for version in holdings.get_all(inputs, Actuation))
+    states = (version.header.governance for version in holdings.get_all(inputs, MaterializationRecord))
     owners = {owner for state in states if state is not None for owner in state.owners}
     for record in holdings.every(OwnerPolicy):
         if record.member in owners and not holdings.state.successors(record):
@@ -136,7 +138,7 @@ def gather(
     for voucher in vouchers_for(holdings, needed, t).values():
         take(voucher.record)
     behind = (i for voucher in only(Voucher, chosen.values()) for i in voucher.body.epochs)
-    epochs = {epoch.id: epoch for epoch in holdings.get_all(set(behind), RecognisedEpoch)}
+    epochs = {epoch.id: epoch for epoch in holdings.get_all(set(behind), RecognizedEpoch)}
     awaited.update(coalition for _, coalition, _ in needed)
     at_hand = _helpful(intent, inputs, owners, chosen, holdings, t)
     usable = (r for r in at_hand if r.authority is None or not holdings.sets_aside(r.authority))
@@ -147,7 +149,7 @@ def gather(
         missing, owners, (key for body in _evidence(chosen) for key in (body.context.code, body.type))
     )
     awaited.update(group.source for group in intent.body.classes if group.source is not None)
-    return RecordsForAsk(chosen, lineage, frozenset(awaited), epochs)
+    return VoteRequestRecords(chosen, lineage, frozenset(awaited), epochs)
 
 
 def _helpful(
@@ -155,7 +157,7 @@ def _helpful(
     input_ids: list[bytes],
     owners: set[str],
     chosen: Mapping[bytes, AnyRecord],
-    holdings: Holdings,
+    holdings: RecordSet,
     t: int,
 ) -> list[AnyRecord]:
     """Records that may help the intent, the most likely first: approvals, reviews, transitions, and so on.
@@ -190,7 +192,7 @@ def _helpful(
     ]
 
 
-def _code_statements(intent: VerifiedRecord[Intent], holdings: Holdings, t: int) -> list[AnyRecord]:
+def _code_statements(intent: VerifiedRecord[Intent], holdings: RecordSet, t: int) -> list[AnyRecord]:
     """The statements in force about the code of an intent. Authors come first, because they limit who can review.
 
     A statement is left out if its signer's longer-lasting statements say the same about all outputs that it covers.
@@ -216,7 +218,7 @@ def _code_statements(intent: VerifiedRecord[Intent], holdings: Holdings, t: int)
 
 
 def _within_adverse_limit(
-    records: Iterable[AnyRecord], intent: AnyRecord, holdings: Holdings, t: int
+    records: Iterable[AnyRecord], intent: AnyRecord, holdings: RecordSet, t: int
 ) -> list[AnyRecord]:
     """Leave out favourable records that would make votes name too many adverse records.
 
@@ -238,7 +240,7 @@ def _within_adverse_limit(
     return kept
 
 
-def _adverse_count(record: AnyRecord, intent: AnyRecord, holdings: Holdings, t: int) -> int:
+def _adverse_count(record: AnyRecord, intent: AnyRecord, holdings: RecordSet, t: int) -> int:
     """The number of adverse records that a vote would name because of a record and the authorities over its key."""
     links = chain_of(record.authority, holdings)
     rivals = sum(len(holdings.state.rivals(link)) for link in (record, *links))
@@ -252,7 +254,7 @@ def _adverse_count(record: AnyRecord, intent: AnyRecord, holdings: Holdings, t: 
     return rivals + len(weigh_adverse(candidates.values(), intent, None, relied, {}, speakers, t).ids)
 
 
-def _in_fair_shares(records: Iterable[AnyRecord], taken: int, holdings: Holdings) -> list[AnyRecord]:
+def _in_fair_shares(records: Iterable[AnyRecord], taken: int, holdings: RecordSet) -> list[AnyRecord]:
     """The records with the chains above their keys, ordered so that a fair share of each member comes first.
 
     So a member that publishes many records cannot keep the records of other members out of the ask.
@@ -274,7 +276,7 @@ def _evidence(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
     return [record.body for record in chosen.values() if isinstance(record.body, Attestation)]
 
 
-def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings, t: int) -> list[AnyRecord]:
+def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: RecordSet, t: int) -> list[AnyRecord]:
     """The publishers' reference values for the software at hand, and then for its kind of machine, the newest first."""
     evidence, publishers = _evidence(chosen), holdings.epoch.body.publishers
     published = [r for r in holdings.every(ReferenceValues) if r.member in publishers]
@@ -286,7 +288,7 @@ def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings, t: 
 
 
 def _endorsements(
-    chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, holdings: Holdings, t: int
+    chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, holdings: RecordSet, t: int
 ) -> list[VerifiedRecord[Endorsement]]:
     """Endorsements by the requester or a publisher: those that the evidence needs, and then the newest."""
     kinds = {body.type for body in _evidence(chosen)} - {"software"}
@@ -303,13 +305,13 @@ def _endorsements(
     return [held[place] for place in dict.fromkeys((*first, *range(len(held))))][:ENDORSEMENTS_MAX]
 
 
-def has_approval_set_aside(records: Iterable[SignedRecord], holdings: Holdings) -> bool:
+def has_approval_set_aside(records: Iterable[SignedRecord], holdings: RecordSet) -> bool:
     """Whether one of some records is an approval under a credential that this member has set aside."""
     credentials = (record.header.authority for record in records if record.header.outcome == "approved")
     return any(credential is not None and holdings.sets_aside(credential) for credential in credentials)
 
 
-def transitions_in(holdings: Holdings, intent: Intent) -> list[VerifiedRecord[Transition]]:
+def transitions_in(holdings: RecordSet, intent: Intent) -> list[VerifiedRecord[Transition]]:
     """Transitions that apply to at least one of the intent's outputs."""
     return [
         record
@@ -318,7 +320,7 @@ def transitions_in(holdings: Holdings, intent: Intent) -> list[VerifiedRecord[Tr
     ]
 
 
-def _favourable_reports(input_ids: Iterable[bytes], holdings: Holdings) -> list[AnyRecord]:
+def _favourable_reports(input_ids: Iterable[bytes], holdings: RecordSet) -> list[AnyRecord]:
     """The favourable observations and verifications of inputs, without those that were revoked.
 
     A revoked record would cost each vote one of its names for adverse records.

@@ -21,13 +21,13 @@ from typing import TypeAlias
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.evaluation.evaluation_context import Case, Fault, Judgement
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.state_machines.evaluation_context import build_case
-from comity.attestation.state_machines.record_set import Holdings
-from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent, Vote
-from comity.protocol.bodies.outcome import Cause, Mode, Outcome, full_extent
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.protocol.bodies.execution import GroupEvaluation, Intent, Vote, VoteRequest
+from comity.protocol.bodies.outcome import Cause, Outcome, OutcomeKind, full_extent
 from comity.protocol.decision_inputs.editions import BOUNDS
 from comity.protocol.decision_inputs.record_dependencies import credentials_of, relied_on
 from comity.protocol.errors import DecodeError
@@ -40,7 +40,7 @@ from comity.protocol.serialization.verified import VerifiedRecord, is_a
 
 
 @dataclass(frozen=True, slots=True)
-class AskArrived:
+class VoteRequestArrived:
     """An ask arrives, over any transport. `attached` are the records in the same frame, `source` is the sender."""
 
     ask: SignedRecord
@@ -71,7 +71,7 @@ class SendVote:
 
 
 @dataclass(frozen=True, slots=True)
-class Decline:
+class SendDecline:
     """Answer the ask without a vote: this voter abstains, and says why.
 
     `missing` are records that the ask names and that are not here: the requester may send them with the same ask.
@@ -83,7 +83,7 @@ class Decline:
     missing: tuple[bytes, ...] = ()
 
 
-Effect: TypeAlias = StoreRecords | StoreVote | SendVote | Decline
+Effect: TypeAlias = StoreRecords | StoreVote | SendVote | SendDecline
 
 
 class Voter:
@@ -97,14 +97,16 @@ class Voter:
             the records that were written while it was away.
     """
 
-    def __init__(self, author: Author, holdings: Holdings, started: int, *, catches_up: bool = False) -> None:
+    def __init__(
+        self, author: SigningIdentity, holdings: RecordSet, started: int, *, catches_up: bool = False
+    ) -> None:
         self._author = author
         self._holdings = holdings
         self._started = started
         self._members_read: set[str] | None = set() if catches_up else None
         self._votes: OrderedDict[tuple[bytes, int], tuple[bytes, SignedRecord]] = OrderedDict()
 
-    def sign_as(self, author: Author) -> None:
+    def sign_as(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._author = author
 
@@ -140,7 +142,7 @@ class Voter:
         needed = min(epoch.quorum - 1, len(others))
         return max(needed - len(others & self._members_read), 0)
 
-    def handle(self, now: int, event: AskArrived) -> tuple[Effect, ...]:
+    def handle(self, now: int, event: VoteRequestArrived) -> tuple[Effect, ...]:
         """Admit an ask and its attached records, and answer with a vote or a decline. Apply the effects in order.
 
         A forbidden step gets a vote that refuses. A decline is an abstention, for example if records are missing or
@@ -151,14 +153,14 @@ class Voter:
         new_records = tuple(verified.record for verified in admission.admitted)
         effects: list[Effect] = [StoreRecords(new_records)] if new_records else []
         ask = self._holdings.peek(ask_id)
-        if not is_a(ask, Ask):
+        if not is_a(ask, VoteRequest):
             authorities = map(self._holdings.directory.wants, admission.parked)
             missing = tuple(authority for authority in authorities if authority is not None)
             code = "records_missing" if missing else "ask_unreadable"
-            return (*effects, Decline(ask_id, code, missing=missing))
+            return (*effects, SendDecline(ask_id, code, missing=missing))
         return (*effects, *self._answer(now, ask))
 
-    def _answer(self, now: int, ask: VerifiedRecord[Ask]) -> tuple[Effect, ...]:
+    def _answer(self, now: int, ask: VerifiedRecord[VoteRequest]) -> tuple[Effect, ...]:
         """Vote at most once per intent and time t. A repeated ask gets the same vote, and a different ask a decline.
 
         The node also declines a t far from its clock, another member's ask for an intent, and an ask that it cannot
@@ -168,7 +170,7 @@ class Voter:
         is_timely = now - ASK_PAST_S <= body.t <= now + ASK_AHEAD_S
         if not is_timely:
             return (
-                Decline(
+                SendDecline(
                     ask.id, "clock", f"the request time differs from this node's clock by {body.t - now} s"
                 ),
             )
@@ -178,7 +180,7 @@ class Voter:
             answered_ask, vote = earlier
             if answered_ask != ask.id:
                 return (
-                    Decline(
+                    SendDecline(
                         ask.id,
                         "asked_twice",
                         "this node already voted on a different request with the same intent and time",
@@ -189,7 +191,7 @@ class Voter:
         ready = self._started + START_MARGIN_S
         if body.t <= ready:
             return (
-                Decline(
+                SendDecline(
                     ask.id,
                     "starting",
                     f"this node just started and only votes on requests timestamped after {ready}",
@@ -198,25 +200,25 @@ class Voter:
         behind = self._members_to_read()
         if behind:
             return (
-                Decline(
+                SendDecline(
                     ask.id, "starting", f"this node has not finished syncing records from {behind} members"
                 ),
             )
         case = self._case_or_decline(ask)
-        if isinstance(case, Decline):
+        if isinstance(case, SendDecline):
             return (case,)
         if ask.member != case.intent.member:
             # This is checked first, because a vote would use up this t for the organization that owns the intent.
             return (
-                Decline(
+                SendDecline(
                     ask.id,
                     "ask_foreign",
                     "only the organization that created an intent can request votes on it",
                 ),
             )
         judgement = judge(case)
-        if isinstance(judgement, Fault):
-            return (Decline(ask.id, judgement.code, judgement.detail),)
+        if isinstance(judgement, EvaluationFault):
+            return (SendDecline(ask.id, judgement.code, judgement.detail),)
         return self._sign_vote(case, judgement)
 
     def _forget_old_votes(self, now: int) -> None:
@@ -227,31 +229,31 @@ class Voter:
                 return
             self._votes.popitem(last=False)
 
-    def _case_or_decline(self, ask: VerifiedRecord[Ask]) -> Case | Decline:
+    def _case_or_decline(self, ask: VerifiedRecord[VoteRequest]) -> EvaluationContext | SendDecline:
         """The case: all records that the ask names, and the adverse records that are held against them.
 
         The voter declines if a record is missing or unreadable, the ask is of another epoch, or the epoch is changing.
         """
         governance = self._holdings.governance()
         if governance is None:
-            return Decline(
+            return SendDecline(
                 ask.id,
                 "governance_missing",
                 "this node has not received the epoch's taxonomy or policies yet",
             )
         epoch = governance.epoch
         if (epoch.coalition, epoch.id) not in ((named.scope, named.epoch) for named in ask.body.epochs):
-            return Decline(ask.id, "epoch_other", f"this node is on epoch {epoch.number}")
+            return SendDecline(ask.id, "epoch_other", f"this node is on epoch {epoch.number}")
         has_committed_next_epoch = self._holdings.ballots.stated_by(self._author.member).lock is not None
         if has_committed_next_epoch:
             # A quorum may have chosen the next epoch, so no permit may come about under this one any more.
-            return Decline(
+            return SendDecline(
                 ask.id,
                 "epoch_changing",
                 f"this node has already committed to the successor of epoch {epoch.number}",
             )
         if ask.body.t < epoch.body.started:
-            return Decline(ask.id, "epoch_other", f"epoch {epoch.number} starts after the request time")
+            return SendDecline(ask.id, "epoch_other", f"epoch {epoch.number} starts after the request time")
         intent = self._holdings.get(ask.body.intent)
         relied, lacking = relied_on(ask.body, intent, self._holdings.get)
         # The credentials behind the inputs are needed, too: if one was revoked, policies see `input_marked`.
@@ -264,27 +266,29 @@ class Voter:
         if intent is None or missing:
             # With `lineage`, the ask also relies on its inputs' records without listing them, so more may be missing.
             ids_max = LACKED_IDS_MAX if ask.body.lineage else FETCH_IDS_MAX
-            return Decline(
+            return SendDecline(
                 ask.id, "records_missing", f"{len(missing)} records are missing", missing[:ids_max]
             )
         if not is_a(intent, Intent):
-            return Decline(ask.id, "ask_unreadable", "the request refers to a record that is not an intent")
+            return SendDecline(
+                ask.id, "ask_unreadable", "the request refers to a record that is not an intent"
+            )
         relied.pop(intent.id, None)
         return build_case(governance, self._holdings, intent, ask, relied)
 
-    def _sign_vote(self, case: Case, judgement: Judgement) -> tuple[Effect, ...]:
+    def _sign_vote(self, case: EvaluationContext, judgement: Evaluation) -> tuple[Effect, ...]:
         """Sign a vote, to be stored before it is sent. Decline instead if other members could not decode the vote."""
         body, intent, t = vote_body(case, judgement), case.intent, case.ask.body.t
         record = self._author.write("vote", body, at=t, subject=(intent.id,), realm=intent.header.realm)
         try:
             decode_body(record)
         except DecodeError as exc:
-            return (Decline(case.ask.id, "vote_large", str(exc)),)
+            return (SendDecline(case.ask.id, "vote_large", str(exc)),)
         self._votes[intent.id, t] = (case.ask.id, record)
         return (StoreVote(intent.id, t, record), SendVote(case.ask.id, record))
 
 
-def vote_body(case: Case, judgement: Judgement) -> Vote:
+def vote_body(case: EvaluationContext, judgement: Evaluation) -> Vote:
     """The body of the vote that states a judgement. If it is too large, it refuses every class with `vote_large`."""
     governance, ask = case.governance, case.ask.body
     body = Vote(
@@ -305,7 +309,7 @@ def vote_body(case: Case, judgement: Judgement) -> Vote:
     return body
 
 
-def _refused_as_too_large(judgement: ClassJudgement) -> ClassJudgement:
+def _refused_as_too_large(judgement: GroupEvaluation) -> GroupEvaluation:
     """A short refusal with the cause `vote_large`, in place of a judgement that does not fit into a vote."""
     state = msgspec.structs.replace(
         judgement.state,
@@ -315,5 +319,5 @@ def _refused_as_too_large(judgement: ClassJudgement) -> ClassJudgement:
         restrictions=(),
         column_classes=(),
     )
-    outcome = Outcome(mode=Mode.REFUSE, extent=full_extent(0, 0), causes=(Cause(code="vote_large"),))
-    return ClassJudgement(outcome=outcome, weight=judgement.weight, state=state)
+    outcome = Outcome(mode=OutcomeKind.REFUSE, extent=full_extent(0, 0), causes=(Cause(code="vote_large"),))
+    return GroupEvaluation(outcome=outcome, weight=judgement.weight, state=state)

@@ -5,15 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from comity.attestation.evaluation.adverse import weigh_adverse
-from comity.attestation.evaluation.recognition import AcceptedVoucher, Key, accept_voucher, crossings_behind
+from comity.attestation.evaluation.recognition import (
+    AcceptedVoucher,
+    VoucherKey,
+    accept_voucher,
+    crossings_behind,
+)
 from comity.attestation.evaluation.reporting_rights import ReportingRights
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, Voucher
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def keys_needed(holdings: Holdings, intent: VerifiedRecord[Intent], t: int) -> set[Key]:
+def keys_needed(holdings: RecordSet, intent: VerifiedRecord[Intent], t: int) -> set[VoucherKey]:
     """The vouchers for the crossings of an intent, and for the crossings that its inputs were made from."""
     governance = holdings.governance()
     if governance is None or not governance.recognitions(t):
@@ -21,7 +26,7 @@ def keys_needed(holdings: Holdings, intent: VerifiedRecord[Intent], t: int) -> s
     return {key for _, _, key in crossings_behind(intent, intent.body.classes, holdings.get)}
 
 
-def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
+def standing_vouchers(holdings: RecordSet, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
     """The vouchers of a carrier that count at t, beginning with the one that ends last.
 
     A voucher counts if it names this coalition and carrier, has not ended, and no adverse record strikes it. A quorum
@@ -34,7 +39,7 @@ def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[Acce
         if governance is None or record is None or voucher is None:
             continue
         if against := holdings.adverse_about({record.id, record.body.statement.epoch}):
-            epochs = holdings.get_all(record.body.epochs, RecognisedEpoch)
+            epochs = holdings.get_all(record.body.epochs, RecognizedEpoch)
             relied = {part.id: part for part in (record, *epochs)}
             speakers = ReportingRights(governance.epoch, governance.taxonomy)
             if record.id in weigh_adverse(against, record, None, relied, {}, speakers, t).struck:
@@ -42,12 +47,14 @@ def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[Acce
         yield voucher
 
 
-def vouchers_for(holdings: Holdings, keys: Iterable[Key], t: int) -> dict[Key, AcceptedVoucher]:
+def vouchers_for(
+    holdings: RecordSet, keys: Iterable[VoucherKey], t: int
+) -> dict[VoucherKey, AcceptedVoucher]:
     """For each of some keys, the voucher that counts at t and ends last, if there is one."""
-    wanted: dict[str, set[Key]] = {}
+    wanted: dict[str, set[VoucherKey]] = {}
     for key in keys:
         wanted.setdefault(key[0], set()).add(key)
-    vouchers: dict[Key, AcceptedVoucher] = {}
+    vouchers: dict[VoucherKey, AcceptedVoucher] = {}
     for carrier, lacking in sorted(wanted.items()):
         for voucher in standing_vouchers(holdings, carrier, t):
             covered = lacking.intersection(voucher.covered())

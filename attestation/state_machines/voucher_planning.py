@@ -15,10 +15,10 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.recognized_coalitions import signer_of
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import certificate_records
 from comity.attestation.state_machines.vote_request_records import records_within
 from comity.attestation.state_machines.voucher_lookup import standing_vouchers, vouchers_for
@@ -28,13 +28,13 @@ from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.decision_inputs.vouchers import (
     Destination,
-    RecognisedEpoch,
-    ToVouch,
+    RecognizedEpoch,
     Voucher,
+    VoucherCandidate,
+    VoucherSignature,
     VoucherStatement,
-    Word,
 )
-from comity.protocol.exchange.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.exchange.frames import DeclineFrame, PeerResponse, RecordsFrame, VoucherRequestFrame
 from comity.protocol.limits import ASK_BYTES_MAX, ASK_PAST_S, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX, VOUCHER_S
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord, id_of
@@ -51,7 +51,7 @@ RESENDS_MAX: Final = 16
 class CrossingCheck:
     """The carrier's own check of a crossing: why it gets no voucher, or where its data may go on to."""
 
-    crossing: ToVouch
+    crossing: VoucherCandidate
     objection: Cause | None
     onward: frozenset[Destination]
     vouchers: tuple[SignedRecord, ...]
@@ -66,10 +66,10 @@ class PendingVoucher:
         declined: by member, the code with which it has declined. Empty for a member that is ready, and was not asked.
     """
 
-    holdings: Holdings
+    holdings: RecordSet
     epoch: EpochState
-    request: AskVoucherFrame
-    words: dict[str, Word] = field(default_factory=dict[str, Word])
+    request: VoucherRequestFrame
+    words: dict[str, VoucherSignature] = field(default_factory=dict[str, VoucherSignature])
     declined: dict[str, str] = field(default_factory=dict[str, str])
     _resent: Counter[str] = field(default_factory=Counter[str])
     _sent: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
@@ -78,14 +78,16 @@ class PendingVoucher:
     def is_complete(self) -> bool:
         return len(self.words) >= self.epoch.quorum
 
-    def take(self, member: str, answer: Answer) -> AskVoucherFrame | None:
+    def take(self, member: str, answer: PeerResponse) -> VoucherRequestFrame | None:
         """Take a member's answer. Returns the request once more if the member lacks records that are held.
 
         A signature counts if it is that member's, on this statement, and the quorum still lacks one. Any other answer
         is noted as a decline. No record is sent twice, and a member gets at most `RESENDS_MAX` further requests.
         """
-        if isinstance(answer, RecordsFrame) and len(answer.records) == len(Word.__struct_fields__):
-            word = Word(*answer.records)
+        if isinstance(answer, RecordsFrame) and len(answer.records) == len(
+            VoucherSignature.__struct_fields__
+        ):
+            word = VoucherSignature(*answer.records)
             signer = signer_of(word, self.request.statement, self.epoch) if _is_readable(word) else None
             if signer is not None and signer.member == member and not self.is_complete:
                 self.words[member] = word
@@ -117,24 +119,24 @@ class PendingVoucher:
         return Cause("voucher_votes_missing", parameters={**names, "quorum": self.epoch.quorum})
 
 
-def _is_readable(word: Word) -> bool:
+def _is_readable(word: VoucherSignature) -> bool:
     """Whether the members above can read a word. A padded one would make the whole voucher unreadable."""
     try:
-        msgspec.msgpack.decode(msgspec.msgpack.encode(word), type=Word)
+        msgspec.msgpack.decode(msgspec.msgpack.encode(word), type=VoucherSignature)
     except msgspec.ValidationError:
         return False
     return True
 
 
 @dataclass(frozen=True, slots=True)
-class Carrier:
+class VoucherPlanner:
     """A member of the coalition `lower`, and of `upper`, which recognises it. `author` signs in `upper`."""
 
-    lower: Holdings
-    upper: Holdings
-    author: Author
+    lower: RecordSet
+    upper: RecordSet
+    author: SigningIdentity
 
-    def look(self, crossings: Iterable[ToVouch], now: int) -> dict[bytes, CrossingCheck]:
+    def look(self, crossings: Iterable[VoucherCandidate], now: int) -> dict[bytes, CrossingCheck]:
         """Check crossings as the other members will. Returns the results by entry.
 
         Each result has the objection, if any, and the destinations wanted above to which all owners but the carrier
@@ -214,7 +216,7 @@ class Carrier:
         )
         crossings = tuple(check.crossing for check in batch.values())
         records = sorted(record.encoded() for record in below)
-        return PendingVoucher(self.lower, epoch, AskVoucherFrame(statement, crossings, tuple(records)))
+        return PendingVoucher(self.lower, epoch, VoucherRequestFrame(statement, crossings, tuple(records)))
 
     def voucher(self, collection: PendingVoucher, now: int) -> list[SignedRecord]:
         """The voucher of a complete collection, after the epochs that it needs."""
@@ -226,7 +228,7 @@ class Carrier:
     def newer_epochs(self, now: int) -> list[SignedRecord]:
         """The epochs that the upper coalition lacks from this member. It learns of none before the first voucher."""
         lower = self.lower.epoch.coalition
-        is_known = any(id_of(held.body.epoch) == lower for held in self.upper.every(RecognisedEpoch))
+        is_known = any(id_of(held.body.epoch) == lower for held in self.upper.every(RecognizedEpoch))
         return (
             [link for link in self._recognised_epoch_records(now) if link.id not in self.upper.state]
             if is_known
@@ -234,12 +236,12 @@ class Carrier:
         )
 
     def _recognised_epoch_records(self, now: int) -> list[SignedRecord]:
-        own = (link for link in self.upper.every(RecognisedEpoch) if link.member == self.author.member)
+        own = (link for link in self.upper.every(RecognizedEpoch) if link.member == self.author.member)
         brought = {link.body.epoch: link.record for link in own}
         chain: list[SignedRecord] = []
         for state in self.lower.epochs.values():
             epoch, before = state.verified.record.encoded(), state.body.previous
-            body = RecognisedEpoch(NO_SALT, epoch, tuple(commit.encoded() for commit in state.commits))
+            body = RecognizedEpoch(NO_SALT, epoch, tuple(commit.encoded() for commit in state.commits))
             subject = (before,) if before is not None else ()
             chain.append(
                 brought.get(epoch) or self.author.write("recognised_epoch", body, now, subject=subject)

@@ -11,25 +11,31 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.findings import Finding, defer, refuse, version_named
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import inherited, packed
-from comity.attestation.evaluation.lineage import Certificates, Input, read_input
+from comity.attestation.evaluation.lineage import PermitCheckCache, VerifiedInput, read_input
 from comity.attestation.evaluation.owners import was_member
-from comity.attestation.evaluation.recognition import AcceptedVoucher, Key, classes_behind, covers, key_of
+from comity.attestation.evaluation.recognition import (
+    AcceptedVoucher,
+    VoucherKey,
+    classes_behind,
+    covers,
+    key_of,
+)
 from comity.attestation.state_machines.invalidation import is_wrong
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.releases import lets_cross
 from comity.attestation.state_machines.voucher_lookup import standing_vouchers
-from comity.protocol.bodies.execution import Actuation, Intent, Observation
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.record_dependencies import lineage_of
 from comity.protocol.decision_inputs.vouchers import (
     VOUCHED,
     Destination,
-    ToVouch,
+    VoucherCandidate,
     VoucherStatement,
     stands_for,
 )
@@ -43,7 +49,7 @@ _CrossingVoucher = tuple[str, AcceptedVoucher | Finding | None]
 """A stand-in with the voucher of one crossing, or why that is missing. None if the crossing cannot have one."""
 
 
-def vouched_state(holdings: Holdings, governance: Governance, made: Input) -> GovernanceState:
+def vouched_state(holdings: RecordSet, governance: Governance, made: VerifiedInput) -> GovernanceState:
     """The state of a version as a voucher states it: without classes of authority, and without names of assets."""
     relied, _ = lineage_of((made.actuation.id,), holdings.get)
     classed: dict[tuple[str, str], set[bytes]] = {}
@@ -61,15 +67,15 @@ class VoucherChecker:
         vouchers: the vouchers of coalitions further below that they have relied on, by id.
     """
 
-    def __init__(self, holdings: Holdings, governance: Governance, carrier: str, t: int) -> None:
+    def __init__(self, holdings: RecordSet, governance: Governance, carrier: str, t: int) -> None:
         self._holdings, self._governance, self._carrier, self._t = holdings, governance, carrier, t
         self.missing: set[bytes] = set()
         self.vouchers: dict[bytes, SignedRecord] = {}
         self._agrees: dict[tuple[str, Destination], bool] = {}
         self._below: dict[frozenset[object], list[_CrossingVoucher]] = {}
-        self._standing: dict[str, dict[Key, AcceptedVoucher]] = {}
+        self._standing: dict[str, dict[VoucherKey, AcceptedVoucher]] = {}
 
-    def objection(self, crossing: ToVouch, to: bytes) -> Finding | None:
+    def objection(self, crossing: VoucherCandidate, to: bytes) -> Finding | None:
         """The objection to a crossing; None if its versions are valid, sound and as stated, and all owners agree.
 
         A version is unsound if a finding or a mark counts against it or a direct input. The carrier agrees by asking, a
@@ -78,7 +84,7 @@ class VoucherChecker:
         holdings, governance = self._holdings, self._governance
         relied, lacking = lineage_of(crossing.versions, holdings.get)
         self.missing.update(lacking)
-        certificates = Certificates(relied)
+        certificates = PermitCheckCache(relied)
         for version in crossing.versions:
             checked = read_input(version, certificates, governance.epochs, governance.edition)
             if isinstance(checked, Finding):
@@ -125,7 +131,7 @@ class VoucherChecker:
         ancestor is not held. The vouchers are also added to `self.vouchers`.
         """
         # The partitions of one step have the same ancestors, so thousands of them cost one search.
-        records = ((version, self._holdings.get(version, Actuation)) for version in versions)
+        records = ((version, self._holdings.get(version, MaterializationRecord)) for version in versions)
         steps = frozenset(
             (held.body.intent, held.body.asset, _has_stand_in(held)) if held else i for i, held in records
         )
@@ -140,7 +146,7 @@ class VoucherChecker:
         self.vouchers |= {record.id: record.record for record in held}
         return self._below[steps]
 
-    def _voucher(self, key: Key, asset: str) -> AcceptedVoucher | Finding:
+    def _voucher(self, key: VoucherKey, asset: str) -> AcceptedVoucher | Finding:
         """The voucher that counts for a key and ends last. Each carrier's vouchers are read once."""
         carrier, coalition, _ = key
         if carrier not in self._standing:
@@ -152,12 +158,12 @@ class VoucherChecker:
             return defer("input_not_vouched", input=asset)
         return defer("voucher_missing", input=asset, coalition=recognition.name, member=carrier)
 
-    def _crossed_behind(self, versions: tuple[bytes, ...]) -> list[tuple[str, str, Key | None]]:
+    def _crossed_behind(self, versions: tuple[bytes, ...]) -> list[tuple[str, str, VoucherKey | None]]:
         """The stand-in, output and key of the ancestors' crossings. If an ancestor is missing, none is known."""
-        crossed, ahead, is_whole = list[tuple[str, str, Key | None]](), list(versions), True
+        crossed, ahead, is_whole = list[tuple[str, str, VoucherKey | None]](), list(versions), True
         seen: set[object] = set(versions)
         while ahead:
-            record = self._holdings.get(version := ahead.pop(), Actuation)
+            record = self._holdings.get(version := ahead.pop(), MaterializationRecord)
             if record is not None and not _has_stand_in(record):
                 continue
             intent = self._holdings.get(record.body.intent, Intent) if record is not None else None
@@ -177,7 +183,7 @@ class VoucherChecker:
         return crossed if is_whole else []
 
 
-def _has_stand_in(version: VerifiedRecord[Actuation]) -> bool:
+def _has_stand_in(version: VerifiedRecord[MaterializationRecord]) -> bool:
     return version.header.governance is not None and any(map(stands_for, version.header.governance.owners))
 
 
@@ -191,7 +197,7 @@ def _allows(voucher: AcceptedVoucher, wanted: Destination) -> bool:
 
 
 def decline_of(
-    holdings: Holdings, statement: VoucherStatement, crossings: Sequence[ToVouch], now: int
+    holdings: RecordSet, statement: VoucherStatement, crossings: Sequence[VoucherCandidate], now: int
 ) -> DeclineFrame | None:
     """Why a member does not sign a statement; None if its records speak for it.
 
@@ -229,7 +235,7 @@ def decline_of(
     return DeclineFrame("not_vouched", objections[0]) if objections else None
 
 
-def word_on(author: Author, statement: VoucherStatement, count: int, now: int) -> SignedRecord:
+def word_on(author: SigningIdentity, statement: VoucherStatement, count: int, now: int) -> SignedRecord:
     """Sign a statement about a number of versions. The caller stores the observation before it answers."""
     about: dict[str, Parameter] = {"carrier": statement.carrier, "to": statement.to.hex(), "versions": count}
     body = Observation(NO_SALT, VOUCHED, not_after=statement.not_after, parameters=about)

@@ -15,8 +15,8 @@ from comity.dagster_bridge.introspection.internals import (
     is_blocking,
 )
 from comity.dagster_bridge.introspection.step_facts import name_in, partition_of, partitions_of
-from comity.node.client import CheckForm, NodeClient, NodeError
-from comity.protocol.serialization.name_escaping import AssetSlot
+from comity.node.client import CheckRequest, NodeClient, NodeError
+from comity.protocol.serialization.name_escaping import AssetPartitionKey
 from comity.steps.lifecycle.errors import unavailable
 from comity.steps.tables.formats import unwritable
 
@@ -30,7 +30,7 @@ _CURE: Final = (
 
 
 @dataclass(slots=True)
-class CheckReports:
+class CheckReporter:
     """The checks of one step.
 
     `reads` and `written` map a slot to the id of the version's record. `makes` are the assets that the
@@ -38,12 +38,12 @@ class CheckReports:
     """
 
     client: NodeClient
-    reads: dict[AssetSlot, str]
+    reads: dict[AssetPartitionKey, str]
     makes: frozenset[str] = frozenset()
-    written: dict[AssetSlot, str] = field(default_factory=dict[AssetSlot, str])
+    written: dict[AssetPartitionKey, str] = field(default_factory=dict[AssetPartitionKey, str])
     realm: str = ""
     """The preview that the step runs in, if any."""
-    _waiting: list[CheckForm] = field(default_factory=list[CheckForm])
+    _waiting: list[CheckRequest] = field(default_factory=list[CheckRequest])
     """Results for versions that are not made yet."""
     _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
     """By asset: the first blocking check among the waiting results that has failed with severity `ERROR`."""
@@ -61,7 +61,7 @@ class CheckReports:
         key, passed = evaluation.asset_key, evaluation.passed
         only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
         name, named = evaluation.check_name[:CHECK_NAME_MAX], partition_of(evaluation)
-        form = CheckForm(asset, "", name, passed, named, severity="warn" if only_warns else "error")
+        form = CheckRequest(asset, "", name, passed, named, severity="warn" if only_warns else "error")
         if _is_of_earlier_version(context, evaluation):
             return False
         is_new = asset in self.makes and named in ("", *partitions_of(context, key))
@@ -85,18 +85,18 @@ class CheckReports:
 
     def promoted(self, asset: str, partition: str, version: str) -> None:
         """Report the results that waited for this version. Raises `NodeUnavailable` as `look`."""
-        self.written[AssetSlot(asset, partition)] = version
+        self.written[AssetPartitionKey(asset, partition)] = version
         for form in self._waiting:
             if form.asset == asset and form.partition in ("", partition):
                 self._report(None, replace(form, partition=partition, actuation=version))
 
-    def _checked_versions(self, form: CheckForm, *, is_new: bool) -> list[tuple[str, str]]:
+    def _checked_versions(self, form: CheckRequest, *, is_new: bool) -> list[tuple[str, str]]:
         """The partition and the record's id of each version that a result is about."""
         versions = self.written if is_new else {**self.reads, **self.written}
         of_asset = ((part, version) for (name, part), version in versions.items() if name == form.asset)
         return sorted((part, version) for part, version in of_asset if form.partition in ("", part))
 
-    def _report(self, context: StepExecutionContext | None, form: CheckForm) -> None:
+    def _report(self, context: StepExecutionContext | None, form: CheckRequest) -> None:
         """Send a result to the node. If the node does not record it, only a failed check stops the step."""
         try:
             self.client.check(replace(form, realm=self.realm))

@@ -9,7 +9,7 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.engine_outputs import is_in_engine
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.gate.output_stores import BindsContent, manager_of
+from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, manager_of
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.project_io_managers import loaded_by_other_ops
 from comity.dagster_bridge.introspection.step_facts import name_in, partitions_of
@@ -64,7 +64,7 @@ def compared(
                 return some_rows(target)
         manager, place = manager_of(context, output.output_name), step.data_place(context, key)
         tables: dict[str | None, object] = {
-            None: manager.described(value) if isinstance(manager, BindsContent) else value
+            None: manager.described(value) if isinstance(manager, VerifyingIOManager) else value
         }
         if place is not None and not isinstance(place, Table) and not is_table(value):
             for partition in partitions_of(context, key):

@@ -22,10 +22,10 @@ from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
-from comity.node.client import LeftOut, PermittedOutput, SourcesForm, StepAnswer, TermForm
+from comity.node.client import CodedReason, OmittedOutput, PermittedOutput, SourceManifest, StepResponse
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.dbt.plan import BuiltModel, Plan, Results, write_plan
+from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, write_plan
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
 LEFT_OUT_SAID_MAX: Final = 50
@@ -39,11 +39,14 @@ class DbtModels:
         self.ids = ids
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
-        self._results = Results(self._folder / "results.jsonl")
-        self._plan = Plan({}, [], str(self._results.path), None, [ids[name] for name in without_digest])
+        self._results = ModelResultsFile(self._folder / "results.jsonl")
+        self._plan = DbtPlan({}, [], str(self._results.path), None, [ids[name] for name in without_digest])
 
     def plan(
-        self, outputs: Iterable[PermittedOutput], sources: SourcesForm | None, refused: Iterable[LeftOut] = ()
+        self,
+        outputs: Iterable[PermittedOutput],
+        sources: SourceManifest | None,
+        refused: Iterable[OmittedOutput] = (),
     ) -> None:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
         # Keys and lists are given only to a command that runs.
@@ -52,7 +55,7 @@ class DbtModels:
         }
         stopped = {self.ids[name]: cause for name, cause in _stops(refused) if name in self.ids}
         left_out = sorted(set(self.ids.values()) - models.keys() - stopped.keys())
-        code = sources or SourcesForm()
+        code = sources or SourceManifest()
         of_models = {self.ids[name]: at for name, at in code.assets.items() if self.ids.get(name) in models}
         self._plan = replace(
             self._plan,
@@ -77,11 +80,11 @@ class DbtModels:
         write_plan(path, replace(self._plan, values=values if command[1:] else None))
         return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
 
-    def built(self, name: str) -> BuiltModel | None:
+    def built(self, name: str) -> ModelResult | None:
         """The result of dbt for a model; None if dbt has not built it, or if another program has."""
         return self._results.so_far().get(self.ids[name])
 
-    def problems(self) -> dict[str, TermForm]:
+    def problems(self) -> dict[str, CodedReason]:
         """The models that were refused because of their permit, by the name of their asset."""
         built = self._results.so_far()
         problems = {name: built[model].problem for name, model in self.ids.items() if model in built}
@@ -105,7 +108,7 @@ def dbt_models(
     return DbtModels({name_in(context, key): model for key, model in ids.items()}, unhashed)
 
 
-def content_of(built: BuiltModel, partition: str) -> MeasuredVersion:
+def content_of(built: ModelResult, partition: str) -> MeasuredVersion:
     """The content of a model. Its table has all partitions, so digest and rows are not those of one partition."""
     if partition:
         return replace(UNBOUND, columns=tuple(built.columns), dataset=built.dataset)
@@ -115,7 +118,7 @@ def content_of(built: BuiltModel, partition: str) -> MeasuredVersion:
     )
 
 
-def say_set_aside(log: dg.DagsterLogManager, name: str, built: BuiltModel) -> None:
+def say_set_aside(log: dg.DagsterLogManager, name: str, built: ModelResult) -> None:
     """Say where older rows and values of a model are now, if they had more than the permit allows."""
     for warning in built.warnings:
         log.warning("Comity: %s", warning)
@@ -128,7 +131,7 @@ def say_set_aside(log: dg.DagsterLogManager, name: str, built: BuiltModel) -> No
         )
 
 
-def say_left_out(log: dg.DagsterLogManager, answer: StepAnswer, names: Sequence[str]) -> None:
+def say_left_out(log: dg.DagsterLogManager, answer: StepResponse, names: Sequence[str]) -> None:
     """Name the models that dbt does not build, each with its reason."""
     if not names:
         return
@@ -145,7 +148,7 @@ def say_left_out(log: dg.DagsterLogManager, answer: StepAnswer, names: Sequence[
     )
 
 
-def _stops(refused: Iterable[LeftOut]) -> Iterator[tuple[str, TermForm]]:
+def _stops(refused: Iterable[OmittedOutput]) -> Iterator[tuple[str, CodedReason]]:
     """The exports that have no permit because all listed columns are personal, each with its error."""
     for output in refused:
         name, causes = AssetName.of_id(output.asset).path, {cause.code: cause for cause in output.causes}
@@ -153,5 +156,5 @@ def _stops(refused: Iterable[LeftOut]) -> Iterator[tuple[str, TermForm]]:
             yield name, replace(causes["personal_kept"], message=f"{name}: {_reason(output)}")
 
 
-def _reason(output: LeftOut) -> str:
+def _reason(output: OmittedOutput) -> str:
     return "; ".join(cause.message or cause.code for cause in (*output.causes, *output.needs))

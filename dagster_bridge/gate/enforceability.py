@@ -11,19 +11,19 @@ from types import NoneType
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.output_stores import BindsContent, place_of, table_of
+from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, place_of, table_of
 from comity.dagster_bridge.introspection.asset_facts import asset_name, declared_columns
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, assets_defs_of
 from comity.dagster_bridge.introspection.return_types import origins_in, origins_of
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit
-from comity.steps.project_stores.stored_content import DataPlace
+from comity.steps.project_stores.stored_content import DataLocation
 
 
-def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) -> Iterator[str]:
+def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataLocation]) -> Iterator[str]:
     """The assets whose declared columns Comity cannot check: they return no table, and declare no place."""
     for assets in assets_defs_of(definitions):
         metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
@@ -40,7 +40,7 @@ def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) 
                     yield asset_name(origin.key, metadata[origin.key])
 
 
-def engine_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) -> Iterator[str]:
+def engine_assets(definitions: dg.Definitions, places: Mapping[str, DataLocation]) -> Iterator[str]:
     """The assets that may be tables in an engine, which no IO manager gets."""
     for assets in assets_defs_of(definitions):
         metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
@@ -71,7 +71,7 @@ def require_enforceable(
         manager = getattr(context.resources, origin.output.io_manager_key, None)
         store_can_restrict = (
             under_permit.restricts
-            and isinstance(manager, BindsContent)
+            and isinstance(manager, VerifyingIOManager)
             and manager.may_hold(kind, under_permit.permitted)
         )
         if manager is None and kind is not NoneType:
@@ -81,12 +81,12 @@ def require_enforceable(
 
 
 def refused_late(
-    under_permit: OutputUnderPermit, text: str, value: object = None, cause: TermForm | None = None
+    under_permit: OutputUnderPermit, text: str, value: object = None, cause: CodedReason | None = None
 ) -> WriteRefused:
     """The error of a step whose function has run, and may have stored data by itself."""
     return _refusal(under_permit, under_permit.after_work(text, value), cause)
 
 
-def _refusal(under_permit: OutputUnderPermit, text: str, cause: TermForm | None = None) -> WriteRefused:
-    cause = cause or TermForm(NOT_ENFORCEABLE, {"asset": under_permit.permitted.asset})
+def _refusal(under_permit: OutputUnderPermit, text: str, cause: CodedReason | None = None) -> WriteRefused:
+    cause = cause or CodedReason(NOT_ENFORCEABLE, {"asset": under_permit.permitted.asset})
     return WriteRefused(text, [cause], under_permit.answer)

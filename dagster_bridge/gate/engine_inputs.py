@@ -12,7 +12,7 @@ from typing import Any
 import dagster as dg
 
 from comity.dagster_bridge.gate.engine_tables import EngineTables
-from comity.dagster_bridge.gate.output_stores import BindsContent
+from comity.dagster_bridge.gate.output_stores import VerifyingIOManager
 from comity.dagster_bridge.introspection.asset_facts import behind_view, belongs_in, name_of
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, keeps_by_run
@@ -23,15 +23,15 @@ from comity.dagster_bridge.introspection.project_io_managers import (
 )
 from comity.dagster_bridge.introspection.resources import table_behind
 from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
-from comity.node.client import NodeError, ReadAnswer, ReadForm, TermForm
+from comity.node.client import CodedReason, NodeError, ReadRequest, ReadResponse
 from comity.protocol.bodies.engine_media_types import is_in_engine, is_only_checked
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member
-from comity.steps.engines.connections import PartitionFilter, Target, opened
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.lifecycle.errors import ReadRefused, missing, refusing, unanswered
-from comity.steps.lifecycle.step_lifecycle import Course
-from comity.steps.project_stores.stored_content import UNREAD, KeptInput, loaded_content
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, loaded_content
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame, is_table
 
@@ -40,7 +40,7 @@ from comity.steps.tables.formats import is_batch_frame, is_table
 class EngineInput:
     """One input of a step. `recorded` has the media type of each partition that may be in a table."""
 
-    course: Course
+    course: StepLifecycle
     tables: EngineTables
     context: StepExecutionContext
     key: dg.AssetKey
@@ -90,8 +90,8 @@ class EngineInput:
                     f"its source {answer.changed_sources[0]} has changed since the view was recorded"
                 )
 
-    def _view_answer(self, partition: str, views: list[str]) -> ReadAnswer:
-        form = ReadForm(self.course.answer.intent, self.name, UNBOUND.digest, 0, partition, views=views)
+    def _view_answer(self, partition: str, views: list[str]) -> ReadResponse:
+        form = ReadRequest(self.course.answer.intent, self.name, UNBOUND.digest, 0, partition, views=views)
         try:
             return self.course.client.read(form)
         except NodeError as exc:
@@ -103,7 +103,7 @@ class EngineInput:
             f" it did not read. Materialize {self.name} again, and select any intermediate views in the same"
             " run."
         )
-        return ReadRefused(text, [TermForm("content_changed", message=text)], self.course.answer)
+        return ReadRefused(text, [CodedReason("content_changed", message=text)], self.course.answer)
 
     def verify_for(self, manager: Any, loading: dg.InputContext) -> bool:
         """Verify an input before an IO manager loads it. Returns False if its records are about the loaded value.
@@ -140,7 +140,8 @@ class EngineInput:
                 del self.recorded[partition]
                 content = loaded_content(frame)
                 self.course.read(
-                    KeptInput(self.name, {partition: content}.__getitem__, has_member(self.name)), partition
+                    ProjectStoreInput(self.name, {partition: content}.__getitem__, has_member(self.name)),
+                    partition,
                 )
 
     def load(self, manager: Any, loading: dg.InputContext) -> object:
@@ -152,12 +153,12 @@ class EngineInput:
         media_types = [media_type for media_type in self.recorded.values() if media_type]
         if not media_types or not self.is_declared:
             return manager.load_input(loading)
-        keeps_files = keeps_by_run(manager) or isinstance(manager, BindsContent)
+        keeps_files = keeps_by_run(manager) or isinstance(manager, VerifyingIOManager)
         if not keeps_files:
             return manager.load_input(loading)
         if all(map(is_only_checked, media_types)):
             value_manager = (
-                manager.beside(self.context.instance) if isinstance(manager, BindsContent) else manager
+                manager.beside(self.context.instance) if isinstance(manager, VerifyingIOManager) else manager
             )
             value = value_manager.load_input(loading)
             if not is_table(value):
@@ -166,7 +167,7 @@ class EngineInput:
             f"{self.name} is stored in a database table, so {type(manager).__name__} cannot load its rows."
             " Add the asset to `deps` and read it with SQL, or assign it the IO manager for its database."
         )
-        raise ReadRefused(text, [TermForm("input_not_bound", {"asset": self.name})], self.course.answer)
+        raise ReadRefused(text, [CodedReason("input_not_bound", {"asset": self.name})], self.course.answer)
 
     def _recorded_media_types(self, partitions: Iterable[str]) -> list[str]:
         """The media type in each partition's record; empty without a digest. The node's answers are cached."""
@@ -176,7 +177,7 @@ class EngineInput:
             }
         return list(self.recorded.values())
 
-    def _compare(self, connect: Callable[[], contextlib.AbstractContextManager[Target]]) -> None:
+    def _compare(self, connect: Callable[[], contextlib.AbstractContextManager[ConnectedTable]]) -> None:
         """Have the node verify each partition, or raise `ReadRefused`. A partition with neither record nor rows passes.
 
         A missing table raises `InputMissing` if an engine made the recorded digest. Otherwise it stays unverified.
@@ -199,7 +200,7 @@ class EngineInput:
 
             for partition, media_type in self.recorded.items():
                 try:
-                    self.course.read(KeptInput(name, content, partners=has_member(name)), partition)
+                    self.course.read(ProjectStoreInput(name, content, partners=has_member(name)), partition)
                 except FileMissingError as exc:
                     # A pattern may name a table for a data frame that its IO manager keeps elsewhere.
                     if is_in_engine(media_type):
@@ -210,7 +211,9 @@ class EngineInput:
                         raise
 
 
-def _table_of_manager(manager: Any, loading: dg.InputContext, stack: contextlib.ExitStack) -> Target | None:
+def _table_of_manager(
+    manager: Any, loading: dg.InputContext, stack: contextlib.ExitStack
+) -> ConnectedTable | None:
     """The table that one of Dagster's IO managers for databases loads; None if Comity cannot hash it there."""
     if (table := table_behind(manager, loading)) is not None:
         with contextlib.suppress(ConfigError):

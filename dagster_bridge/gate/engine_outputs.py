@@ -13,7 +13,7 @@ from comity.dagster_bridge.gate.managed_output import slots_of
 from comity.dagster_bridge.introspection.internals import NoValueSentinel, StepExecutionContext
 from comity.dagster_bridge.introspection.return_types import TELLING
 from comity.dagster_bridge.introspection.step_facts import name_in
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.steps.engines.exports import noting
 from comity.steps.engines.table import Query
 from comity.steps.lifecycle.engine_output import EngineOutput
@@ -54,7 +54,7 @@ class TableOutput(EngineOutput):
                 f"The policy requires {name} to be sealed, but its database would store it unencrypted."
                 " Return a DataFrame instead."
             )
-            raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], step.answer)
+            raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], step.answer)
         step.require_own_table(self._context, self._key)
         with refusing(WriteRefused, f"{name} was not recorded", step.answer):
             step.require_same_code()

@@ -15,21 +15,26 @@ from comity.dagster_bridge.introspection.internals import AssetGraph, StepExecut
 from comity.dagster_bridge.introspection.resources import with_resource
 from comity.dagster_bridge.introspection.return_types import ReturnKind, origins_of
 from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in, partitions_of
-from comity.node.client import PermittedOutput, StepAnswer, TermForm
+from comity.node.client import CodedReason, PermittedOutput, StepResponse
 from comity.node.client.local_node import REALM
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.enforcement.checking import require_within
 from comity.steps.enforcement.obligations import count_obligations, require_alike
-from comity.steps.engines.connections import PartitionFilter, Target, opened
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter, opened
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.engine_base import Engine
-from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
+from comity.steps.engines.step_written_tables import (
+    TableStateBeforeStep,
+    look_after,
+    look_before,
+    require_checkable,
+)
 from comity.steps.engines.table import Query, Table
 from comity.steps.lifecycle.errors import WriteRefused, refusing
 from comity.steps.project_stores.enforceable import OutputUnderPermit
-from comity.steps.project_stores.stored_content import DATA, DataPlace
+from comity.steps.project_stores.stored_content import DATA, DataLocation
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import unwritable
 
@@ -50,10 +55,10 @@ class EngineTables:
         before: by asset, the permit and the result of `look_before`, until the table has had its second look.
     """
 
-    data: Mapping[str, DataPlace]
+    data: Mapping[str, DataLocation]
     is_trial: bool = False
-    before: dict[dg.AssetKey, tuple[OutputUnderPermit, TableBefore]] = field(
-        default_factory=dict[dg.AssetKey, tuple[OutputUnderPermit, TableBefore]]
+    before: dict[dg.AssetKey, tuple[OutputUnderPermit, TableStateBeforeStep]] = field(
+        default_factory=dict[dg.AssetKey, tuple[OutputUnderPermit, TableStateBeforeStep]]
     )
 
     def table(self, context: StepExecutionContext, key: dg.AssetKey) -> Table | None:
@@ -80,10 +85,10 @@ class EngineTables:
                 " govern(defs, preview_writes='allow'). If the asset's function returns a DataFrame, add"
                 " that return type annotation instead."
             )
-            raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
+            raise WriteRefused(text, [CodedReason("preview_not_apart", {"realm": REALM})])
 
     @contextlib.contextmanager
-    def opened(self, context: StepExecutionContext, key: dg.AssetKey) -> Generator[Target]:
+    def opened(self, context: StepExecutionContext, key: dg.AssetKey) -> Generator[ConnectedTable]:
         """Connect to the table of an asset. Raises as `connections.opened`."""
         table = self.table(context, key)
         if table is None:
@@ -137,7 +142,7 @@ class EngineTables:
         key: dg.AssetKey,
         query: Query,
         permitted: Sequence[PermittedOutput],
-        answer: StepAnswer | None,
+        answer: StepResponse | None,
         note: Callable[[Engine, str], None] | None = None,
     ) -> PublishResult:
         """Write the table of a query. Without a permit, all of it is written. `note` is as in `publishing.publish`.
@@ -162,7 +167,7 @@ class EngineTables:
             return publish(target, query, next(iter(permitted), None), filters, subject, note)
 
     def _require_only_inputs_read(
-        self, context: StepExecutionContext, key: dg.AssetKey, target: Target, query: Query
+        self, context: StepExecutionContext, key: dg.AssetKey, target: ConnectedTable, query: Query
     ) -> None:
         """Refuse a query that names the table of an asset which is not among its inputs. Its classes would be lost."""
         from comity.steps.engines.query_parsing import tables_read
@@ -216,7 +221,7 @@ class EngineTables:
         with refusing(WriteRefused, what, under_permit.answer), self.opened(context, key) as target:
             filters = _partition_filters(context, key, target)
             subject = subject_column(metadata_in(context, key))
-            _, before = self.before.pop(key, (under_permit, TableBefore()))
+            _, before = self.before.pop(key, (under_permit, TableStateBeforeStep()))
             return look_after(
                 target, under_permit.permitted, filters, subject, before, self._table_names(context)
             )
@@ -257,7 +262,7 @@ def _whole_graph(context: StepExecutionContext) -> AssetGraph:
     return cast("AssetGraph", graph)
 
 
-def place_digest(dataset: DatasetForm | None) -> str:
+def place_digest(dataset: DatasetLocation | None) -> str:
     """Tells a table from those of other servers and databases; empty if its place is not known."""
     return sha256(f"{dataset.namespace} {dataset.name}".encode()).hex() if dataset is not None else ""
 
@@ -276,7 +281,7 @@ def require_together(permitted: Sequence[PermittedOutput]) -> None:
 
 
 def _partition_filters(
-    context: StepExecutionContext, key: dg.AssetKey, target: Target
+    context: StepExecutionContext, key: dg.AssetKey, target: ConnectedTable
 ) -> dict[str, PartitionFilter]:
     node, partitions = context.job_def.asset_layer.get(key), partitions_of(context, key)
     return {partition: belongs_in(node, partition, target.table.partition_column) for partition in partitions}

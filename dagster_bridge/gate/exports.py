@@ -19,14 +19,14 @@ from comity.dagster_bridge.gate.engine_outputs import is_in_engine
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.export_detection import (
-    WeakSigns,
+    ExportHints,
     find_dbt_writes,
     suggest_export_in_step,
 )
 from comity.dagster_bridge.introspection.internals import NoValueSentinel, StepExecutionContext, function_of
 from comity.dagster_bridge.introspection.return_types import origins_of
 from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
-from comity.node.client import NodeClient, PermittedOutput, StepAnswer, StepForm
+from comity.node.client import NodeClient, PermittedOutput, StepRequest, StepResponse
 from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.exports import noting
 from comity.steps.evidence.direct_writes import own_writes
@@ -61,7 +61,7 @@ def send_if_unseen(
             step.exports.send_unseen(under_permit.permitted, step.answer, no_table(kind))
 
 
-def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext, signs: WeakSigns) -> None:
+def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext, signs: ExportHints) -> None:
     """Warn if an op seems to write or upload data. An export that returns no table is there to do that."""
     for _, key in step.outputs_of(context):
         if under_permit := step.under_permit(context, key):
@@ -103,12 +103,12 @@ def note_model(step: GovernedStep, name: str) -> None:
 
 
 @dataclass(slots=True)
-class ObservedStep:
+class AuditModeStep:
     """A step in audit mode. It runs as before, and Comity only looks at its results."""
 
     client: NodeClient
-    form: StepForm
-    answer: StepAnswer
+    form: StepRequest
+    answer: StepResponse
     _dbt: DbtModels | None = None
 
     def look_at(self, name: str, value: object) -> None:

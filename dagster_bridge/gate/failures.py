@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 import dagster as dg
 import msgspec
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.protocol.errors import ComityError
 from comity.steps.lifecycle import errors
 from comity.steps.tables.formats import as_sentence
@@ -121,13 +121,13 @@ class NodeUnavailable(GovernanceFailure):
     """The node didn't respond. This doesn't mean that the step was refused, so its retry policy may retry it."""
 
 
-def term_values(terms: Sequence[TermForm]) -> list[dict[str, object]]:
+def term_values(terms: Sequence[CodedReason]) -> list[dict[str, object]]:
     """Terms as JSON values."""
     return [msgspec.to_builtins(term) for term in terms]
 
 
-def causes_of(failure: GovernanceFailure) -> list[TermForm]:
-    return msgspec.convert(failure.metadata[CAUSES].value, list[TermForm])
+def causes_of(failure: GovernanceFailure) -> list[CodedReason]:
+    return msgspec.convert(failure.metadata[CAUSES].value, list[CodedReason])
 
 
 _FAILURES: Final[dict[type[errors.StepError], type[GovernanceFailure]]] = {

@@ -29,7 +29,7 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.copy_detection import compared, note_inputs_of_graph
 from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
-from comity.dagster_bridge.gate.exports import ObservedStep, note_model, send_if_unseen, warn_of_own_writes
+from comity.dagster_bridge.gate.exports import AuditModeStep, note_model, send_if_unseen, warn_of_own_writes
 from comity.dagster_bridge.gate.failures import (
     OUTCOME,
     GovernanceFailure,
@@ -39,22 +39,22 @@ from comity.dagster_bridge.gate.failures import (
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.output_metadata import columns_withheld
-from comity.dagster_bridge.gate.output_stores import UnboundOptions
+from comity.dagster_bridge.gate.output_stores import UnhashedDataOptions
 from comity.dagster_bridge.gate.preview_writes import begin_locally, written_in_place
-from comity.dagster_bridge.gate.result_inspector import WatchedResults
-from comity.dagster_bridge.introspection.asset_sources import Sources, listed
-from comity.dagster_bridge.introspection.export_detection import WeakSigns
+from comity.dagster_bridge.gate.result_inspector import StepResultInspector
+from comity.dagster_bridge.introspection.asset_sources import SourceLoaders, listed
+from comity.dagster_bridge.introspection.export_detection import ExportHints
 from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
 from comity.dagster_bridge.introspection.internals import (
-    ComputeWatch,
+    ResultInspector,
     StepExecutionContext,
     current_step,
     gate_of,
     ops_of,
 )
 from comity.dagster_bridge.introspection.pooling_ops import pools
-from comity.dagster_bridge.introspection.purposes import Purposes
-from comity.dagster_bridge.introspection.reversibility import NO_STORES, Stores
+from comity.dagster_bridge.introspection.purposes import PurposeResolver
+from comity.dagster_bridge.introspection.reversibility import NO_STORES, ReversibilityByAsset
 from comity.dagster_bridge.introspection.run_previews import resolve_preview
 from comity.dagster_bridge.introspection.step_facts import (
     StepFacts,
@@ -65,13 +65,13 @@ from comity.dagster_bridge.introspection.step_facts import (
 )
 from comity.dagster_bridge.ungoverned_tests import in_test, say_ungoverned
 from comity.node.client import (
+    CodedReason,
     NodeClient,
     NodeError,
     NodeUnreachableError,
-    RefusalForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
+    RefusalRequest,
+    StepRequest,
+    StepResponse,
     WorkerAccess,
 )
 from comity.node.client.local_node import LocalNode
@@ -91,10 +91,10 @@ from comity.steps.lifecycle.permit_requests import (
 )
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
 from comity.steps.node_access.launch_tickets import Requester, TicketFacts, authority, encoded_ticket
-from comity.steps.node_access.node_location import NO_NODE, NodePlace, client_of
+from comity.steps.node_access.node_location import NO_NODE, NodeLocation, client_of
 from comity.steps.node_access.preview_selection import PREVIEW, PREVIEW_VARIABLE
-from comity.steps.node_access.retrying_client import PatientClient
-from comity.steps.project_stores.stored_content import DataPlace
+from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.project_stores.stored_content import DataLocation
 
 STEPS_MAX: Final = 1_024
 """Steps whose answers one process caches. An in-process run has some hundred."""
@@ -117,43 +117,43 @@ class GateOptions:
     """The options of `govern`."""
 
     code: CodeMeasurement
-    home: NodePlace | None = None
+    home: NodeLocation | None = None
     """The node's home or, for a worker, its access to the node."""
     socket: Path | None = None
     token: str = ""
-    purpose: Purposes = field(default_factory=Purposes)
+    purpose: PurposeResolver = field(default_factory=PurposeResolver)
     credential: str = ""
     requester: Requester | None = None
     location: str = ""
     revision: str = ""
     wait_max_s: float = 60.0
     """How long a step waits for its decision, and its results for a node that is not running."""
-    unbound: UnboundOptions = field(default_factory=UnboundOptions)
-    data: Mapping[str, DataPlace] = field(default_factory=dict[str, "DataPlace"], compare=False)
+    unbound: UnhashedDataOptions = field(default_factory=UnhashedDataOptions)
+    data: Mapping[str, DataLocation] = field(default_factory=dict[str, "DataLocation"], compare=False)
     """The places of data that functions store by themselves, by a pattern of asset names."""
-    stores: Stores = field(default_factory=lambda: NO_STORES, compare=False)
+    stores: ReversibilityByAsset = field(default_factory=lambda: NO_STORES, compare=False)
     """The abilities of the stores of assets. They are not compared: the same op may be in several definitions."""
     unseen: frozenset[str] = field(default=frozenset(), compare=False)
     """The assets whose declared columns Comity cannot check."""
-    sources: Sources = field(default_factory=Sources, compare=False)
-    weak_signs: WeakSigns = field(default_factory=WeakSigns, compare=False)
+    sources: SourceLoaders = field(default_factory=SourceLoaders, compare=False)
+    weak_signs: ExportHints = field(default_factory=ExportHints, compare=False)
     preview: str = ""
     """The preview, such as `preview/pr-12`, or an empty string for production."""
 
 
-class _Attempt(NamedTuple):
+class _StepAttempt(NamedTuple):
     run: str
     step: str
     earlier_attempts: int
 
 
 @dataclass(slots=True)
-class _CachedAnswer:
+class _CachedDecision:
     """The cached answer for one step. The lock lets one thread ask while the others wait."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     asked: bool = False
-    observed: ObservedStep | None = None
+    observed: AuditModeStep | None = None
     stated: frozenset[str] = frozenset()
     step: GovernedStep | None = None
 
@@ -173,11 +173,11 @@ class Gate:
         self._clock = clock
         self._client: NodeClient | None = None
         self._tickets: OrderedDict[tuple[str, ...], str] = OrderedDict()
-        self._answers: OrderedDict[_Attempt, _CachedAnswer] = OrderedDict()
+        self._answers: OrderedDict[_StepAttempt, _CachedDecision] = OrderedDict()
         self._lock = threading.Lock()
 
     @as_failures()
-    def enter(self) -> ComputeWatch | None:
+    def enter(self) -> ResultInspector | None:
         """Let the current step's function run if it is permitted or ungoverned. Returns the inspector of its results.
 
         Raises:
@@ -198,7 +198,7 @@ class Gate:
                 warn_of_own_writes(step, context, self.options.weak_signs)
         elif in_test():
             say_ungoverned(context)
-        return WatchedResults(context, step, self.names)
+        return StepResultInspector(context, step, self.names)
 
     @as_failures()
     def check_mappings(self, context: StepExecutionContext) -> None:
@@ -206,11 +206,11 @@ class Gate:
         try:
             check_step_mappings(context)
         except ConfigError as exc:
-            raise StepRefused(str(exc), [TermForm("facts_invalid", message=str(exc))]) from exc
+            raise StepRefused(str(exc), [CodedReason("facts_invalid", message=str(exc))]) from exc
 
     def reported(self, context: StepExecutionContext, event: object) -> object:
         """Inspect an event that a function reports through its context, as `WatchedResults.look` does a result."""
-        return WatchedResults(context, self.step(context), self.names).look(event)
+        return StepResultInspector(context, self.step(context), self.names).look(event)
 
     def looked_at(self, context: StepExecutionContext, output: dg.Output[Any]) -> dg.Output[Any]:
         """Search an output for copies of classed columns, and return the output to store.
@@ -243,7 +243,7 @@ class Gate:
             command, next((output.values for output in step.answer.outputs), None)
         )
 
-    def observed(self, context: StepExecutionContext) -> ObservedStep | None:
+    def observed(self, context: StepExecutionContext) -> AuditModeStep | None:
         """The step, if it runs in audit mode."""
         return self._cached_answer(context).observed
 
@@ -273,13 +273,13 @@ class Gate:
         if isinstance(error, GovernanceFailure):
             if error.local:
                 outputs = sorted(assets_concerned(context)[0])
-                say_refused(self.client(), RefusalForm(run, key, outputs, error.description or "", codes))
+                say_refused(self.client(), RefusalRequest(run, key, outputs, error.description or "", codes))
         elif step is not None:
             problems = step.dbt.problems() if step.dbt is not None else {}
             for model, problem in problems.items():
                 note_model(step, model)
                 step.exports.note_stop([problem])
-                say_refused(self.client(), RefusalForm(run, key, [model], problem.message, [problem.code]))
+                say_refused(self.client(), RefusalRequest(run, key, [model], problem.message, [problem.code]))
             step.explain(error, key, partial(columns_withheld, context))
 
     def stated(self, context: StepExecutionContext) -> frozenset[str]:
@@ -327,7 +327,7 @@ class Gate:
         try:
             preview = resolve_preview(context.dagster_run, options.preview)
         except ConfigError as exc:
-            raise StepRefused(str(exc), [TermForm("facts_invalid", message=str(exc))]) from exc
+            raise StepRefused(str(exc), [CodedReason("facts_invalid", message=str(exc))]) from exc
         if preview == options.preview:
             return options
         return replace(
@@ -372,10 +372,10 @@ class Gate:
         governed = read_governed_assets(self.options.home)
         return None if governed is None else governed.concerns(outputs, assets)
 
-    def _cached_answer(self, context: StepExecutionContext) -> _CachedAnswer:
-        attempt = _Attempt(context.run_id, context.step.key, context.previous_attempt_count)
+    def _cached_answer(self, context: StepExecutionContext) -> _CachedDecision:
+        attempt = _StepAttempt(context.run_id, context.step.key, context.previous_attempt_count)
         with self._lock:
-            cached = self._answers.setdefault(attempt, _CachedAnswer())
+            cached = self._answers.setdefault(attempt, _CachedDecision())
             self._answers.move_to_end(attempt)
             while len(self._answers) > STEPS_MAX:
                 self._answers.popitem(last=False)
@@ -403,7 +403,7 @@ class Gate:
             f"Step {context.step.key} runs in {preview}, but it would overwrite production data, because"
             f" {why}. Either cover the output with a policy that is not in audit mode, or configure separate"
             " storage for previews and confirm this with govern(defs, preview_writes='allow').",
-            [TermForm("preview_not_apart", {"realm": preview})],
+            [CodedReason("preview_not_apart", {"realm": preview})],
         )
 
     def _facts(self, context: StepExecutionContext) -> StepFacts | None:
@@ -414,7 +414,7 @@ class Gate:
             with contextlib.suppress(ConfigError):
                 if not may_govern(self.options.home, *assets_concerned(context)):
                     return None
-            cause = TermForm("facts_invalid", message=str(exc))
+            cause = CodedReason("facts_invalid", message=str(exc))
             raise StepRefused(str(exc), [cause]) from exc
 
     def _ask(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
@@ -432,12 +432,12 @@ class Gate:
         step_key, began = context.step.key, self._clock()
         options = self.resolve_options(context)
 
-        def log_wait(answer: StepAnswer, needs: str, left_s: float) -> None:
+        def log_wait(answer: StepResponse, needs: str, left_s: float) -> None:
             text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
             context.log.info(text, facts.form.step, left_s, needs, answer.intent[:INTENT_SHOWN])
 
         try:
-            client = PatientClient(
+            client = RetryingClient(
                 self.client(), self.options.wait_max_s, self._clock, self._pause, context.log.warning
             )
             form, code = with_sources(
@@ -456,7 +456,7 @@ class Gate:
                 return None
             raise not_asked(step_key, exc) from exc
         if answer.in_audit_mode:
-            self._cached_answer(context).observed = ObservedStep(client, form, answer)
+            self._cached_answer(context).observed = AuditModeStep(client, form, answer)
         if answer.outcome == "ungoverned" and not answer.governed_inputs:
             return None
         if answer.outcome in GOES_AHEAD:
@@ -487,7 +487,7 @@ class Gate:
             return governed is not None and governed.observes(facts.made)
         return False
 
-    def _form(self, facts: StepFacts, options: GateOptions) -> StepForm:
+    def _form(self, facts: StepFacts, options: GateOptions) -> StepRequest:
         """The step's request. It acts under the first of: requester, preview, the run's ticket, given credential."""
         form, requester = facts.form, options.requester
         purpose = options.purpose.nearest((output.asset for output in form.outputs), form.purpose)

@@ -14,7 +14,12 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.enforceability import engine_assets, unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, UnboundOptions, Writes
+from comity.dagster_bridge.gate.output_stores import (
+    PreviewWrites,
+    UnboundReads,
+    UnboundWrites,
+    UnhashedDataOptions,
+)
 from comity.dagster_bridge.gate.partner_inputs import complete_partner_assets
 from comity.dagster_bridge.gate.project_stores import ProjectStores
 from comity.dagster_bridge.gate.trial_definitions import (
@@ -41,7 +46,7 @@ from comity.dagster_bridge.introspection.internals import (
 )
 from comity.dagster_bridge.introspection.pooling_ops import pooled_assets
 from comity.dagster_bridge.introspection.purposes import purposes_of
-from comity.dagster_bridge.introspection.reversibility import KeepsVersions, stores_of
+from comity.dagster_bridge.introspection.reversibility import VersionedIOManager, stores_of
 from comity.dagster_bridge.introspection.run_previews import install_preview_hooks, tag_ops
 from comity.dagster_bridge.introspection.version_check import check_dagster
 from comity.dagster_bridge.ungoverned_tests import in_test
@@ -58,9 +63,9 @@ from comity.steps.evidence.measurement import (
 from comity.steps.evidence.sources import sources_form
 from comity.steps.node_access.attesting_client import own_device, with_device
 from comity.steps.node_access.launch_tickets import Requester, who_asks
-from comity.steps.node_access.node_location import NodePlace, chosen_place
+from comity.steps.node_access.node_location import NodeLocation, chosen_place
 from comity.steps.node_access.preview_selection import PREVIEW, preview_of
-from comity.steps.project_stores.stored_content import DataPlace
+from comity.steps.project_stores.stored_content import DataLocation
 from comity.steps.storage.disk.local_paths import local_path
 
 log = logging.getLogger(__name__)
@@ -80,9 +85,9 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     revision: str = "",
     code_root: Path | str | None = None,
     wait_max_s: float = 60.0,
-    data: Mapping[str, DataPlace] | None = None,
-    unbound_reads: Reads = "declared",
-    unbound_writes: Writes = "recorded",
+    data: Mapping[str, DataLocation] | None = None,
+    unbound_reads: UnboundReads = "declared",
+    unbound_writes: UnboundWrites = "recorded",
     preview_writes: PreviewWrites = "refuse",
 ) -> dg.Definitions:
     """Return the definitions with a policy check added before every step, regardless of how a run is launched.
@@ -128,7 +133,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         location=location,
         revision=revision,
         wait_max_s=wait_max_s,
-        unbound=UnboundOptions(unbound_reads, unbound_writes, preview_writes),
+        unbound=UnhashedDataOptions(unbound_reads, unbound_writes, preview_writes),
         data=dict(data or {}),
         stores=stores_of(definitions, set(engine_assets(definitions, data or {}))),
         unseen=frozenset(unseen_assets(definitions, data or {})),
@@ -162,7 +167,7 @@ def _add_partner_inputs(definitions: dg.Definitions) -> dg.Definitions:
     )
 
 
-def _for_local_node(definitions: dg.Definitions, place: NodePlace | None) -> dg.Definitions:
+def _for_local_node(definitions: dg.Definitions, place: NodeLocation | None) -> dg.Definitions:
     """Under a local node, let samples replace partners' assets. If it has rules, keep results in its folder."""
     if not isinstance(place, LocalNode) or in_test():
         return definitions
@@ -252,7 +257,7 @@ def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
 
 def _node_place(
     home: Path | str | None, socket: Path | str | None, code: CodeMeasurement
-) -> NodePlace | None:
+) -> NodeLocation | None:
     """The node that is asked. If there is none, definitions still load, and the first step fails."""
     if socket is not None and home is None:
         # The environment may name a home for the list of governed assets.
@@ -291,7 +296,9 @@ def warn_of_misspelled(definitions: dg.Definitions) -> None:
     names = {"/".join(key.path) for assets in assets_defs_of(definitions) for key in assets.keys}
     shared: Mapping[str, Any] = definitions.resources or {}
     for manager in shared.values():
-        published: list[str] = getattr(manager, "publish", []) if isinstance(manager, KeepsVersions) else []
+        published: list[str] = (
+            getattr(manager, "publish", []) if isinstance(manager, VersionedIOManager) else []
+        )
         for name in published:
             near = difflib.get_close_matches(name, names.difference(published), n=1)
             if name not in names and "*" not in name and near:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.check_reports import CheckReports
+from comity.dagster_bridge.gate.check_reports import CheckReporter
 from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out
 from comity.dagster_bridge.gate.enforceability import require_enforceable
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
@@ -22,8 +22,8 @@ from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_values
 from comity.dagster_bridge.gate.lake_tables import lake_outputs
 from comity.dagster_bridge.gate.output_stores import (
-    BindsContent,
-    UnboundOptions,
+    UnhashedDataOptions,
+    VerifyingIOManager,
     manager_of,
     place_of,
     require_sealed_between_ops,
@@ -38,7 +38,7 @@ from comity.dagster_bridge.introspection.partitionings import describe_partition
 from comity.dagster_bridge.introspection.project_io_managers import copied_from, newest_value, place_of_output
 from comity.dagster_bridge.introspection.return_types import origins_of
 from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in, named_inputs, partitions_of
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, asset_spelled
 from comity.steps.enforcement.obligations import withholds
@@ -46,11 +46,11 @@ from comity.steps.engines.table import Query, Table
 from comity.steps.lifecycle.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing, refusing
 from comity.steps.lifecycle.permit_requests import PERMITTED
 from comity.steps.lifecycle.starts import slot_of
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit, no_table
-from comity.steps.project_stores.stored_content import DATA, DataPlace, KeptInput, declared_content
-from comity.steps.storage.interfaces import Slot
+from comity.steps.project_stores.stored_content import DATA, DataLocation, ProjectStoreInput, declared_content
+from comity.steps.storage.interfaces import AssetPartition
 
 if TYPE_CHECKING:
     from comity.steps.lakes.writing import LakeOutput
@@ -84,12 +84,12 @@ OBLIGATIONS: Final = "comity/obligations"
 
 
 @dataclass(slots=True, kw_only=True)
-class GovernedStep(Course):
+class GovernedStep(StepLifecycle):
     """A step of Dagster that a policy covers, with the node's answer."""
 
     origins: frozenset[str]
     """Every asset that the outputs come from, however far up."""
-    unbound: UnboundOptions
+    unbound: UnhashedDataOptions
     may_govern: Callable[[frozenset[str]], bool]
     """Whether a policy may cover any of these assets."""
     tables: EngineTables
@@ -104,7 +104,7 @@ class GovernedStep(Course):
         default_factory=dict[dg.AssetKey, dict[str, "LakeOutput"]]
     )
     """The partitions of the outputs in Delta or Iceberg."""
-    checks: CheckReports = field(init=False)
+    checks: CheckReporter = field(init=False)
     _has_seen_withheld: bool = False
     """Whether a result came while the permit withheld data, or had columns that the permit does not list."""
     _output_keys: dict[str, dg.AssetKey] | None = None
@@ -114,7 +114,7 @@ class GovernedStep(Course):
 
     def __post_init__(self) -> None:
         self._inputs_by_output = {output.asset: output.reads for output in self.form.outputs}
-        self.checks = CheckReports(
+        self.checks = CheckReporter(
             self.client, self.reads, frozenset(self._inputs_by_output), realm=self.answer.apart
         )
 
@@ -167,13 +167,13 @@ class GovernedStep(Course):
             if under_permit is not None and under_permit.permitted.asset not in recorded:
                 self.lakes[key] = lake_outputs(self, context, name, under_permit)
 
-    def require_promotable(self, slot: Slot) -> None:
+    def require_promotable(self, slot: AssetPartition) -> None:
         """Raises: UnwritableError: a blocking check has failed for the new version."""
         self.checks.require_none_bars(asset_spelled(slot.name))
 
     def recorded(self, version: NewVersion) -> None:
         """Note a recorded version, and report the results of checks that waited for it."""
-        Course.recorded(self, version)
+        StepLifecycle.recorded(self, version)
         self.checks.promoted(asset_spelled(version.slot.name), version.slot.partition, version.actuation)
 
     def require_storable(
@@ -208,7 +208,7 @@ class GovernedStep(Course):
             raise WriteRefused(
                 f"{asset} must be kept separate from production data (execution mode {self.answer.way}), but"
                 f" {writer} does not support that.",
-                [TermForm("not_kept_apart", {"way": self.answer.way})],
+                [CodedReason("not_kept_apart", {"way": self.answer.way})],
                 self.answer,
             )
         self.require_apart(asset, writer)
@@ -223,7 +223,7 @@ class GovernedStep(Course):
                 f"{asset} is being materialized in {self.answer.apart}, but {writer} would overwrite"
                 " production data. Configure separate storage for previews, and confirm this with"
                 " govern(defs, preview_writes='allow').",
-                [TermForm("preview_not_apart", {"realm": self.answer.apart})],
+                [CodedReason("preview_not_apart", {"realm": self.answer.apart})],
                 self.answer,
             )
 
@@ -245,7 +245,7 @@ class GovernedStep(Course):
                 " the data is stored, so the data could never be verified. Specify the location in the"
                 f" asset's `{DATA}` metadata, or allow unverifiable outputs with govern(defs,"
                 " unbound_writes='allow').",
-                [TermForm("output_not_bound", {"asset": output.asset})],
+                [CodedReason("output_not_bound", {"asset": output.asset})],
                 self.answer,
             )
 
@@ -260,16 +260,16 @@ class GovernedStep(Course):
                 " view changes with its sources, downstream records would refer to versions that their"
                 " steps did not read. Return the table, or declare the view as a comity.Table in the"
                 f" asset's `{DATA}` metadata.",
-                [TermForm("output_not_bound", {"asset": output.asset})],
+                [CodedReason("output_not_bound", {"asset": output.asset})],
                 self.answer,
             )
 
-    def data_place(self, context: StepExecutionContext, key: dg.AssetKey) -> DataPlace | None:
+    def data_place(self, context: StepExecutionContext, key: dg.AssetKey) -> DataLocation | None:
         """The declared place of an asset's data, or None. An invalid declaration raises `StepRefused`."""
         try:
             return place_of("/".join(key.path), metadata_in(context, key), self.tables.data)
         except ConfigError as exc:
-            cause = TermForm("facts_invalid", message=str(exc))
+            cause = CodedReason("facts_invalid", message=str(exc))
             raise StepRefused(str(exc), [cause], self.answer) from exc
 
     def passed_on(self, result: object) -> object:
@@ -373,7 +373,7 @@ class GovernedStep(Course):
                     f" {output.dagster_type.display_name} would report on all of its data. A custom Dagster"
                     " type check could expose protected values in the event log. Annotate the output as a"
                     " plain pandas.DataFrame or pyarrow.Table.",
-                    [TermForm("type_reports_values", {"type": output.dagster_type.display_name})],
+                    [CodedReason("type_reports_values", {"type": output.dagster_type.display_name})],
                     self.answer,
                 )
 
@@ -444,7 +444,7 @@ class GovernedStep(Course):
             if key in in_engines:
                 partitions = partitions_of(context, key)
                 outputs = [self.permitted(name_in(context, key), partition) for partition in partitions]
-            elif isinstance(manager, BindsContent):
+            elif isinstance(manager, VerifyingIOManager):
                 outputs = self._permitted_partitions(context, key)
                 manager.prepare_step(self, key, outputs)
             else:
@@ -529,7 +529,7 @@ class GovernedStep(Course):
                 f"{asset} is being materialized in {self.answer.apart}, but {writer} stores it in the same"
                 " location as the production version. Configure a different directory or database for this"
                 " preview.",
-                [TermForm("preview_not_apart", {"realm": self.answer.apart})],
+                [CodedReason("preview_not_apart", {"realm": self.answer.apart})],
                 self.answer,
             )
         self._places[asset] = place
@@ -578,7 +578,7 @@ class GovernedStep(Course):
             raise ReadRefused(
                 f"Step {self.name} reads {', '.join(names)} without verification. Load each of these assets"
                 " as an input, or allow unverified reads with govern(defs, unbound_reads='declared').",
-                [TermForm("input_not_bound", {"asset": name}) for name in names],
+                [CodedReason("input_not_bound", {"asset": name}) for name in names],
                 self.answer,
             )
 
@@ -604,7 +604,7 @@ class GovernedStep(Course):
                     self._verify_in_place(context, key, self.data_place(context, key))
 
     def _verify_in_place(
-        self, context: StepExecutionContext, key: dg.AssetKey, place: DataPlace | None
+        self, context: StepExecutionContext, key: dg.AssetKey, place: DataLocation | None
     ) -> None:
         if place is None or self.unbound.reads == "allow":
             return
@@ -615,6 +615,6 @@ class GovernedStep(Course):
             return
         try:
             for partition in partitions:
-                self.read(KeptInput(name, partial(declared_content, place)), partition)
+                self.read(ProjectStoreInput(name, partial(declared_content, place)), partition)
         except FileNotFoundError as exc:
             raise missing(f"{name} was not found at its declared location: {exc}", name) from exc

@@ -17,20 +17,23 @@ from comity.dagster_bridge.introspection.project_io_managers import (
     partitions_in,
     storing_context,
 )
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, refusing
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.stored_content import loaded_content
 from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion
 
 if TYPE_CHECKING:
-    from comity.steps.lakes.snapshot import Lake
+    from comity.steps.lakes.snapshot import LakeSnapshot
     from comity.steps.lakes.writing import LakeOutput
 
 
 def lake_outputs(
-    course: Course, context: StepExecutionContext, output_name: str, under_permit: OutputUnderPermit | None
+    course: StepLifecycle,
+    context: StepExecutionContext,
+    output_name: str,
+    under_permit: OutputUnderPermit | None,
 ) -> dict[str, LakeOutput]:
     """The partitions of an output whose work has begun, if its IO manager keeps it in a lake table.
 
@@ -62,9 +65,9 @@ def lake_outputs(
 class LakeInput:
     """An input whose partitions are verified by their files, and then loaded by its IO manager."""
 
-    def __init__(self, course: Course, name: str, manager: Any, context: dg.InputContext) -> None:
+    def __init__(self, course: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:
         self._course, self._name, self._manager, self._context = course, name, manager, context
-        self._hashed: dict[str, Lake] = {}
+        self._hashed: dict[str, LakeSnapshot] = {}
 
     def content(self, partition: str) -> MeasuredVersion | None:
         """The content of a partition; None if it is not in a lake table, or its record has another kind of digest."""
@@ -95,22 +98,24 @@ class LakeInput:
                 text = (
                     f"Comity detected a change to {lake.name} while loading {self._name}. Run the step again."
                 )
-                raise ReadRefused(text, [TermForm("content_changed", message=text)], self._course.answer)
+                raise ReadRefused(text, [CodedReason("content_changed", message=text)], self._course.answer)
         return value
 
 
 @dataclass(frozen=True, slots=True)
-class InLake:
+class LakePartition:
     """A partition that `comity adopt` has found in a lake table. `kept` hashes it as earlier releases did."""
 
-    lake: Lake
+    lake: LakeSnapshot
     content: MeasuredVersion
     kept: Callable[[], tuple[MeasuredVersion, object]]
 
     @staticmethod
-    def of(manager: object, context: dg.InputContext) -> InLake | None:
+    def of(manager: object, context: dg.InputContext) -> LakePartition | None:
         lake = lake_of(manager, context, partitions_in(context)[0]) if lake_kind(manager) else None
-        return None if lake is None else InLake(lake, lake.content(), partial(kept_by, manager, context))
+        return (
+            None if lake is None else LakePartition(lake, lake.content(), partial(kept_by, manager, context))
+        )
 
     def as_recorded(self, media_type: str) -> MeasuredVersion | None:
         """The content for a record with another kind of digest; None for any other record."""
@@ -121,7 +126,7 @@ class InLake:
         except Exception:  # noqa: BLE001  # an IO manager may need the annotation of a reader
             return loaded_content(self.lake.table())[0]
 
-    def adopted(self, course: Course, asset: str, partition: str) -> MeasuredVersion:
+    def adopted(self, course: StepLifecycle, asset: str, partition: str) -> MeasuredVersion:
         """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""
         from comity.steps.lakes.writing import LakeOutput
 

@@ -17,25 +17,25 @@ from comity.dagster_bridge.introspection.lake_managers import mode_of
 from comity.dagster_bridge.introspection.project_io_managers import replaces_whole, storing_context
 from comity.dagster_bridge.introspection.step_facts import name_in, partitions_of
 from comity.protocol.serialization.name_escaping import with_article
-from comity.steps.dbt.plan import BuiltModel
+from comity.steps.dbt.plan import ModelResult
 from comity.steps.engines.restricting import withheld_report
-from comity.steps.lifecycle.output import KeptOutput
+from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.lifecycle.saved_output import SavedOutput
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_content import declared_content
-from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, Slot, with_older_rows
+from comity.steps.storage.interfaces import UNBOUND, AssetPartition, MeasuredVersion, with_older_rows
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 
-def slots_of(context: StepExecutionContext, key: dg.AssetKey) -> list[Slot]:
-    return [Slot(tuple(key.path), partition) for partition in partitions_of(context, key)]
+def slots_of(context: StepExecutionContext, key: dg.AssetKey) -> list[AssetPartition]:
+    return [AssetPartition(tuple(key.path), partition) for partition in partitions_of(context, key)]
 
 
-class ModelOutput(KeptOutput):
+class DbtModelOutput(InPlaceOutputWriter):
     """A model that dbt's process has held to its permit, checked and hashed. The value is its report."""
 
     def stored(self) -> Mapping[str, MeasuredVersion]:
-        built = cast("BuiltModel", self.value)
+        built = cast("ModelResult", self.value)
         self.restricted = withheld_report(built.columns_withheld, built.rows_withheld, self.permitted[0])
         return {
             slot.partition: with_older_rows(content_of(built, slot.partition), kept=built.keeps_rows)

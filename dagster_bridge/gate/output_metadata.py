@@ -11,7 +11,7 @@ from comity.dagster_bridge.gate.failures import Metadata, term_values
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import name_in, named_inputs
-from comity.node.client import RefusalForm
+from comity.node.client import RefusalRequest
 from comity.protocol.bodies.engine_media_types import enforcement_of
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.lifecycle.withheld_messages import withheld_sentences
@@ -81,7 +81,7 @@ def copies_metadata(
         context.log.warning("Comity: %s", wildcard.in_words())
         metadata[WILDCARD] = dg.MetadataValue.text(wildcard.pattern)
         metadata[DATA_CLASSES] = dg.MetadataValue.json(list(wildcard.data_classes))
-    form = RefusalForm(context.run_id, context.step_context.step.key, [name], "")
+    form = RefusalRequest(context.run_id, context.step_context.step.key, [name], "")
     message, causes = tell_not_copied(step.client, form, copies)
     if causes:
         context.log.warning("Comity: %s", message)

@@ -16,21 +16,27 @@ import dagster as dg
 
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.project_io_managers import files_of, partitions_in
-from comity.node.client import PermittedOutput, StepAnswer, TermForm
+from comity.node.client import CodedReason, PermittedOutput, StepResponse
 from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
 from comity.steps.lifecycle.errors import WriteRefused
-from comity.steps.lifecycle.step_lifecycle import Course
-from comity.steps.project_stores.stored_content import DATA, UNREAD, DataPlace, file_content, loaded_content
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.project_stores.stored_content import (
+    DATA,
+    UNREAD,
+    DataLocation,
+    file_content,
+    loaded_content,
+)
 from comity.steps.storage.interfaces import MeasuredVersion
 
-Reads: TypeAlias = Literal["refuse", "declared", "allow"]
-Writes: TypeAlias = Literal["refuse", "recorded", "allow"]
+UnboundReads: TypeAlias = Literal["refuse", "declared", "allow"]
+UnboundWrites: TypeAlias = Literal["refuse", "recorded", "allow"]
 PreviewWrites: TypeAlias = Literal["refuse", "allow"]
 
 
 @dataclass(frozen=True, slots=True)
-class UnboundOptions:
+class UnhashedDataOptions:
     """The data that governed steps may read and write outside of Comity's own stores.
 
     Attributes:
@@ -43,14 +49,14 @@ class UnboundOptions:
         ConfigError: another value. It must not count as a permission.
     """
 
-    reads: Reads = "declared"
-    writes: Writes = "recorded"
+    reads: UnboundReads = "declared"
+    writes: UnboundWrites = "recorded"
     previews: PreviewWrites = "refuse"
 
     def __post_init__(self) -> None:
         for name, value, kind in (
-            ("unbound_reads", self.reads, Reads),
-            ("unbound_writes", self.writes, Writes),
+            ("unbound_reads", self.reads, UnboundReads),
+            ("unbound_writes", self.writes, UnboundWrites),
             ("preview_writes", self.previews, PreviewWrites),
         ):
             if value not in get_args(kind):
@@ -61,7 +67,7 @@ class UnboundOptions:
 
 
 @runtime_checkable
-class BindsContent(Protocol):
+class VerifyingIOManager(Protocol):
     """An IO manager that keeps to the permit on write and verifies on read.
 
     `may_hold` says whether its own store may keep values of a class, and `are_tables` whether it keeps a value.
@@ -79,7 +85,9 @@ class BindsContent(Protocol):
 
     def beside(self, instance: dg.DagsterInstance) -> dg.IOManager: ...
 
-    def prepare_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None: ...
+    def prepare_step(
+        self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
+    ) -> None: ...
 
     def kept(self, context: dg.InputContext) -> MeasuredVersion: ...
 
@@ -95,12 +103,12 @@ def manager_of(context: StepExecutionContext, output_name: str) -> object:
 def writer_of(context: StepExecutionContext, output_name: str) -> str:
     """The writer of an output, in words."""
     manager = manager_of(context, output_name)
-    if manager is None or isinstance(manager, BindsContent):
+    if manager is None or isinstance(manager, VerifyingIOManager):
         return "its function (which returns no value)"
     return f"its IO manager ({type(manager).__name__})"
 
 
-def require_sealed_between_ops(context: StepExecutionContext, answer: StepAnswer) -> None:
+def require_sealed_between_ops(context: StepExecutionContext, answer: StepResponse) -> None:
     """Raise `WriteRefused` if a step has sealed data, and would store a value for another op in clear.
 
     Only Comity's IO managers and Dagster's IO manager for memory may get such a value.
@@ -111,13 +119,13 @@ def require_sealed_between_ops(context: StepExecutionContext, answer: StepAnswer
         if output.properties.asset_key or output.properties.asset_check_key:
             continue
         manager = manager_of(context, output.name)
-        if manager is not None and not isinstance(manager, BindsContent | dg.InMemoryIOManager):
+        if manager is not None and not isinstance(manager, VerifyingIOManager | dg.InMemoryIOManager):
             text = (
                 f"Step {context.step.key} handles sealed data, but {writer_of(context, output.name)} would"
                 f" store output {output.name} unencrypted. Use GovernedFilesIOManager or dg.mem_io_manager"
                 " for that output."
             )
-            raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], answer)
+            raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], answer)
 
 
 def kept_by(
@@ -143,7 +151,9 @@ def kept_by(
     return loaded_content(manager.load_input(context), hashes)
 
 
-def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataPlace]) -> DataPlace | None:
+def place_of(
+    name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataLocation]
+) -> DataLocation | None:
     """The declared place of an asset's data: by its metadata, or else by the first pattern that matches.
 
     Raises `ConfigError` if the metadata name neither a table, nor a path, nor a function.
@@ -161,7 +171,7 @@ def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, Da
     return place
 
 
-def table_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataPlace]) -> Table | None:
+def table_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataLocation]) -> Table | None:
     """The table that is declared for an asset; None if it has another place, or a wrong one, which its step reports."""
     with contextlib.suppress(ConfigError):
         place = place_of(name, metadata, by_pattern)

@@ -10,12 +10,12 @@ import ast
 from collections.abc import Iterator
 from typing import Any, Final, get_origin
 
-from comity.dagster_bridge.gate.output_stores import BindsContent, PreviewWrites, manager_of, writer_of
+from comity.dagster_bridge.gate.output_stores import PreviewWrites, VerifyingIOManager, manager_of, writer_of
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, function_of, keeps_by_run
 from comity.dagster_bridge.introspection.project_io_managers import folder_of_values
 from comity.dagster_bridge.introspection.return_types import SCOPES, syntax_of
 from comity.dagster_bridge.introspection.step_facts import name_in
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.node.client.local_node import REALM, LocalNode, is_listening
 from comity.steps.lifecycle.errors import StepRefused
 
@@ -42,7 +42,7 @@ def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]
         name = name_in(context, key) if key is not None else f"the output of step {context.step.key}"
         if manager is None or by_itself:
             yield name, "its function (which returns no value)"
-        elif not isinstance(manager, BindsContent):
+        elif not isinstance(manager, VerifyingIOManager):
             if key is not None or not keeps_by_run(manager):
                 yield name, writer_of(context, output.name)
         elif key is not None:
@@ -112,7 +112,7 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
             f"Step {context.step.key} is running on a development machine, but {writer} could overwrite"
             " production data. Configure separate storage for previews, and confirm this with govern(defs,"
             " preview_writes='allow').",
-            [TermForm("preview_not_apart", {"realm": REALM})],
+            [CodedReason("preview_not_apart", {"realm": REALM})],
         )
 
 

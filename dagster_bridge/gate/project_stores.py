@@ -26,17 +26,17 @@ from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.lake_tables import LakeInput
-from comity.dagster_bridge.gate.managed_output import ManagedOutput, ModelOutput, slots_of
+from comity.dagster_bridge.gate.managed_output import DbtModelOutput, ManagedOutput, slots_of
 from comity.dagster_bridge.gate.output_metadata import say_left_out, written_metadata
-from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
+from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, kept_by, manager_of
 from comity.dagster_bridge.gate.result_inspector import RESERVED
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.introspection.asset_facts import is_partners
 from comity.dagster_bridge.introspection.internals import (
     ComputeGate,
+    ErrorRedactor,
     NoValueSentinel,
-    Shield,
     StepExecutionContext,
     add_partition_metadata,
     as_storing,
@@ -55,11 +55,11 @@ from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.table import Query
 from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, refusing, unusable
-from comity.steps.lifecycle.output import KeptOutput
+from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.lifecycle.saved_output import noting_append
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.stored_content import UNREAD, KeptInput, data_at
+from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, data_at
 from comity.steps.storage.interfaces import MeasuredVersion, WrittenFile
 from comity.steps.tables.formats import UnwritableError, as_sentence, is_batch_frame
 
@@ -140,7 +140,7 @@ class ProjectStores:
         in_engine = EngineInput(step, step.tables, context.step_context, key)
         if verifies and in_engine.is_likely() and in_engine.verify_for(manager, context):
             return in_engine.load(manager, context)
-        if isinstance(manager, BindsContent):
+        if isinstance(manager, VerifyingIOManager):
             beside = manager.beside(context.step_context.instance)
             if not all(path.exists() for path in (files_of(beside, context) or {}).values()):
                 return manager.load_input(context)
@@ -163,7 +163,7 @@ class ProjectStores:
                 empty_partitions.add(partition)
             return measured, value
 
-        kept_input = KeptInput(name, content)
+        kept_input = ProjectStoreInput(name, content)
         is_in_files = files_of(manager, context) is not None
         values: list[object] = []
         for partition in partitions_in(context):
@@ -230,14 +230,14 @@ class ProjectStores:
         manager, under_permit = _storing_manager(context, key, output), step.under_permit(context, key)
         if step.dbt is None and under_permit is not None:
             kind: type[object] = NoneType if manager is None else output.value.__class__
-            if not isinstance(manager, BindsContent):
+            if not isinstance(manager, VerifyingIOManager):
                 _require_no_obstacle(under_permit, kind, output.value)
         if manager is None:
             require_no_subjects(context, key, step.answer)
             if step.dbt is None:
                 step.require_storable(context, output.output_name, key, has_value=False)
             return output
-        if isinstance(manager, BindsContent):
+        if isinstance(manager, VerifyingIOManager):
             if under_permit is not None and under_permit.must_see:
                 _require_placed_beside(under_permit, output.value)
                 step.tables.beside_value(context, key, under_permit)
@@ -268,7 +268,7 @@ class ProjectStores:
         self._being_stored[run_and_step] = managed
         return with_value(output, managed.value)
 
-    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> Shield | None:
+    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> ErrorRedactor | None:
         """A context that keeps values out of errors while a restricted frame of Spark is stored; otherwise None.
 
         Spark computes a frame only while its IO manager writes it.
@@ -316,7 +316,7 @@ class ProjectStores:
         """
         step_context = context.step_context
         manager = _storing_manager(step_context, key, output)
-        if isinstance(manager, BindsContent):
+        if isinstance(manager, VerifyingIOManager):
             return
         name = name_in(step_context, key)
         under_permit = cast("OutputUnderPermit", step.under_permit(step_context, key))
@@ -356,15 +356,15 @@ class ProjectStores:
 
 def _hand_over_stored(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
-) -> KeptOutput:
+) -> InPlaceOutputWriter:
     """Prepare the check of data that dbt or the function stored. Refuse a restricted model from another program."""
     name = name_in(context, key)
-    kept_output = cast("KeptOutput", ManagedOutput(step, context, key, None, output))
+    kept_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
     built = step.dbt.built(name) if step.dbt is not None else None
     if built is not None:
         say_set_aside(context.log, name, built)
         note_model(step, name)
-        kept_output = ModelOutput(step, slots_of(context, key), built)
+        kept_output = DbtModelOutput(step, slots_of(context, key), built)
     elif step.dbt is not None:
         # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.
         under_permit = step.under_permit(context, key)
@@ -419,7 +419,7 @@ def _storing_manager(context: StepExecutionContext, key: dg.AssetKey, output: dg
     manager = manager_of(context, output.output_name)
     if manager is None or output.value is None or output.value is NoValueSentinel:
         return None
-    if isinstance(manager, BindsContent) and not manager.are_tables(
+    if isinstance(manager, VerifyingIOManager) and not manager.are_tables(
         output.value, partitions_of(context, key)
     ):
         return manager.beside(context.instance)

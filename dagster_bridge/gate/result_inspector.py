@@ -16,7 +16,7 @@ from comity.dagster_bridge.introspection.asset_facts import names_concerned
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import name_in
 from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import WriteRefused
 
@@ -25,7 +25,7 @@ RESERVED: Final = "comity/"
 
 
 @dataclass(frozen=True, slots=True)
-class WatchedResults:
+class StepResultInspector:
     """Inspects the results of a step's function. Implements `ComputeWatch`.
 
     Attributes:
@@ -79,7 +79,7 @@ class WatchedResults:
                 f"Step {self.context.step.key} sets the metadata key {claimed[0]}, but keys that start with"
                 f" {RESERVED} are reserved for Comity. Use a different key."
             )
-            raise self._refusal(text, TermForm("metadata_reserved", {"key": claimed[0]}))
+            raise self._refusal(text, CodedReason("metadata_reserved", {"key": claimed[0]}))
 
     def _require_ungoverned(self, key: dg.AssetKey) -> None:
         """Refuse a materialization that a function reports by itself under a permit, or of a governed asset.
@@ -107,7 +107,7 @@ class WatchedResults:
                 f"Step {self.context.step.key} reports a materialization of {name}, which is not one of its"
                 " outputs. A governed asset can be materialized only by its own step, under a permit."
             )
-        raise self._refusal(text, TermForm("materialization_not_an_output", {"asset": name}))
+        raise self._refusal(text, CodedReason("materialization_not_an_output", {"asset": name}))
 
-    def _refusal(self, text: str, cause: TermForm) -> WriteRefused:
+    def _refusal(self, text: str, cause: CodedReason) -> WriteRefused:
         return WriteRefused(text, [cause], self.step.answer if self.step is not None else None)

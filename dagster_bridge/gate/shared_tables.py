@@ -13,7 +13,7 @@ from comity.dagster_bridge.introspection.asset_facts import SHARED, declared_of
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.project_io_managers import is_default_manager, partitions_in
 from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.steps.lifecycle.errors import ReadRefused, missing, refusing
 from comity.steps.project_stores.stored_content import DATA
 from comity.steps.storage.interfaces import FileMissingError, words_of
@@ -65,7 +65,7 @@ def _load_shared(step: GovernedStep | None, manager: Any, context: dg.InputConte
             f"{name} is fetched from the partner's node, which sends it only to steps that are covered by a"
             " policy."
         )
-        raise ReadRefused(text, [TermForm("fetch_needs_permit", message=text)])
+        raise ReadRefused(text, [CodedReason("fetch_needs_permit", message=text)])
     partitions = list(partitions_in(context))
     files = Files(".", partner_bytes_max=getattr(manager, "partner_bytes_max", PARTNER_BYTES_MAX))
 
@@ -96,12 +96,12 @@ def input_value(
     others: Mapping[str, object] | None = None,
 ) -> object:
     """The tables of an input in the type that its function wants. `others` are the partitions that are no tables."""
-    from comity.steps.tables.data_frames import AS_STORED, WantedTableType, kept_in_memory
+    from comity.steps.tables.data_frames import AS_STORED, RequestedTableType, kept_in_memory
 
     options = context.definition_metadata or {}
-    wanted = WantedTableType.of(context.dagster_type.typing_type, options.get(COLUMNS))
+    wanted = RequestedTableType.of(context.dagster_type.typing_type, options.get(COLUMNS))
     if options.get(AS_STORED):
-        wanted = WantedTableType(AS_STORED, by_partition=False, columns=None)
+        wanted = RequestedTableType(AS_STORED, by_partition=False, columns=None)
 
     def loaded(table: object) -> object:
         return kept_in_memory(table) if step is not None and step.has_sealed else table

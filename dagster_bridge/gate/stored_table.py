@@ -29,13 +29,13 @@ from comity.node.client import PermittedOutput
 from comity.protocol.serialization.name_escaping import with_article
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.stored_content import UNREAD, KeptTable, with_shape
+from comity.steps.project_stores.stored_content import UNREAD, ExistingTable, with_shape
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, is_batch_frame, is_table, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.lakes.writing import LakeOutput
-    from comity.steps.tables.table_inspection import SeenTable
+    from comity.steps.tables.table_inspection import InspectedTable
 
 
 def value_to_store(
@@ -59,7 +59,7 @@ def value_to_store(
         return value, ValueSummary(rows=len(value) if is_list else 0, had_data=had_data, is_counted=is_list)
     from comity.steps.project_stores.stored_table import narrowed
 
-    def kept(withheld: Sequence[str]) -> KeptTable | None:
+    def kept(withheld: Sequence[str]) -> ExistingTable | None:
         return table_kept(manager, context, output, withheld) if withheld or is_database(manager) else None
 
     if not lakes:
@@ -175,7 +175,7 @@ def _table_in_store(
     loaded: object,
     paths: Mapping[str, Any] | None,
     partition: str,
-) -> tuple[SeenTable | None, str]:
+) -> tuple[InspectedTable | None, str]:
     """The table that the store has now, or why Comity sees none. `loaded` is `UNREAD` if only files were hashed."""
     from comity.steps.tables.table_inspection import seen_in
 
@@ -188,7 +188,7 @@ def _table_in_store(
     return _table_in_files(manager, loading, paths[partition])
 
 
-def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> SeenTable | None:
+def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> InspectedTable | None:
     """The stored table of a frame, if Spark can read it. `kept` is the path or the value that the IO manager has."""
     from comity.steps.project_stores.spark_frames import with_all_columns
     from comity.steps.tables.table_inspection import seen_at, seen_in
@@ -207,7 +207,7 @@ def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: An
     return table
 
 
-def _table_in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[SeenTable | None, str]:
+def _table_in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[InspectedTable | None, str]:
     """The table in the files of an IO manager, or why there is none. That is empty if the IO manager only writes."""
     from comity.steps.tables.table_inspection import seen_at, seen_in
 

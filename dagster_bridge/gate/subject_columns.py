@@ -15,15 +15,15 @@ from comity.dagster_bridge.introspection.asset_facts import SUBJECT, declared_of
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in, partitions_of
-from comity.node.client import StepAnswer, TermForm
-from comity.node.data_subjects.subject_index import Subjects
+from comity.node.client import CodedReason, StepResponse
+from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.serialization.name_escaping import with_article
 from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.tables.formats import is_spark, is_spark_frame, unwritable
 
 
 def require_indexable(
-    context: StepExecutionContext, outputs: Iterable[tuple[str, dg.AssetKey]], answer: StepAnswer
+    context: StepExecutionContext, outputs: Iterable[tuple[str, dg.AssetKey]], answer: StepResponse
 ) -> None:
     """Raise `WriteRefused` if an asset names a column of subjects, and is a dbt model or has no value.
 
@@ -34,14 +34,14 @@ def require_indexable(
             require_no_subjects(context, key, answer)
 
 
-def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer: StepAnswer) -> None:
+def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer: StepResponse) -> None:
     """Raise `WriteRefused` if an output whose rows Comity does not see names a column of subjects."""
     if subject_column(metadata_in(context, key)):
         text = (
             f"{name_in(context, key)} declares a subject column, but Comity cannot inspect its rows. Declare"
             " the column on an asset whose function returns the table."
         )
-        raise WriteRefused(text, [TermForm("subjects_not_indexed", message=text)], answer)
+        raise WriteRefused(text, [CodedReason("subjects_not_indexed", message=text)], answer)
 
 
 def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
@@ -54,7 +54,7 @@ def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
 
 def subjects_of(
     context: StepExecutionContext, key: dg.AssetKey, value: object, *, keeps_class: bool
-) -> tuple[object, dict[str, Subjects]]:
+) -> tuple[object, dict[str, SubjectSet]]:
     """The value to store and, if the asset names a column of subjects, the people in each partition.
 
     A query is executed here, once, so both have the same rows.
@@ -112,7 +112,7 @@ def _partition_filters(context: StepExecutionContext, key: dg.AssetKey) -> dict[
     return belongs
 
 
-def _subjects_in_column(value: object, column: str) -> Subjects:
+def _subjects_in_column(value: object, column: str) -> SubjectSet:
     from comity.steps.tables.arrow import arrow_table, column_names, pd
     from comity.steps.tables.subjects import subjects_in
 

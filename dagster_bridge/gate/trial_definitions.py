@@ -17,10 +17,10 @@ from comity.dagster_bridge.gate.failures import as_failures
 from comity.dagster_bridge.gate.partner_inputs import find_undefined_inputs
 from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SET_APART, asset_name, is_partners
 from comity.dagster_bridge.introspection.gate_facts import GATE_PREFIX
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.node.client.local_node import OUTSIDE, LocalNode
 from comity.steps.lifecycle.errors import InputMissing
-from comity.steps.tables.formats import FORMATS, Format, UnwritableError
+from comity.steps.tables.formats import FORMATS, FileFormat, UnwritableError
 
 IO_MANAGER: Final = "io_manager"
 """The key of the default IO manager, for outputs that name none."""
@@ -68,7 +68,7 @@ def with_samples(definitions: dg.Definitions, project: LocalNode, *, apart: bool
     if assets is None:
         return definitions
     lacking = "" if apart else f"create a policy (`comity policy template {project.rules} --dagster .`) and "
-    samples = Samples(project.samples, lacking)
+    samples = SampleIOManager(project.samples, lacking)
     return rebuild_definitions(definitions, assets, {**(definitions.resources or {}), SAMPLES: samples})
 
 
@@ -128,7 +128,7 @@ def _outside_metadata(outside: str, key: dg.AssetKey) -> dict[str, Any]:
     return {ASSET_KEY: "/".join((outside, *key.path)), SET_APART: True}
 
 
-class Samples(dg.IOManager):
+class SampleIOManager(dg.IOManager):
     """Reads the sample of a partner's asset from `<folder>/<member>/<path>.csv` or `.parquet`.
 
     If `lacking` names something that the user must do first, every read fails with that advice.
@@ -148,30 +148,30 @@ class Samples(dg.IOManager):
             InputMissing: the sample is missing or unreadable, or the project has no rules yet that keep results apart.
         """
         from comity.steps.tables.arrow import parse_table
-        from comity.steps.tables.data_frames import WantedTableType
+        from comity.steps.tables.data_frames import RequestedTableType
 
         upstream = context.upstream_output
         name = str(upstream.definition_metadata[_SAMPLE_OF] if upstream is not None else context.name)
-        files: dict[Format, Path] = {form: self._folder / f"{name}.{form}" for form in FORMATS.values()}
-        form: Format | None = next((kind for kind, file in files.items() if file.is_file()), None)
+        files: dict[FileFormat, Path] = {form: self._folder / f"{name}.{form}" for form in FORMATS.values()}
+        form: FileFormat | None = next((kind for kind, file in files.items() if file.is_file()), None)
         if form is None or self._lacking:
             raise InputMissing(
                 f"{name} is a partner's asset, which can be read only through your organization's node. To"
                 f" develop without that node, {self._lacking}put sample rows in {files['csv']} (or a"
                 " .parquet file with the same name).",
-                [TermForm("file_missing", {"asset": name})],
+                [CodedReason("file_missing", {"asset": name})],
             )
         try:
             table = parse_table(files[form].read_bytes(), form, as_arrow=form == "parquet")
         except (OSError, UnwritableError) as exc:
-            cause = TermForm("file_unusable", message=str(exc))
+            cause = CodedReason("file_unusable", message=str(exc))
             raise InputMissing(f"Cannot read {files[form]}: {exc}", [cause]) from exc
         context.log.info(
             "Comity: %s is a partner's asset, so the step reads sample data from %s instead.",
             name,
             files[form],
         )
-        wanted = WantedTableType.of(
+        wanted = RequestedTableType.of(
             context.dagster_type.typing_type, (context.definition_metadata or {}).get("columns")
         )
         return {"sample": wanted.table(table)} if wanted.by_partition else wanted.table(table)

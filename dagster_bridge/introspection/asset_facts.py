@@ -20,16 +20,16 @@ from comity.dagster_bridge.introspection.column_facts import (
     schema_columns,
 )
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, partition_loading_context
-from comity.dagster_bridge.introspection.reversibility import Stores
-from comity.node.client import InputForm, OutputForm
+from comity.dagster_bridge.introspection.reversibility import ReversibilityByAsset
+from comity.node.client import InputSpec, OutputSpec
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.serialization.name_escaping import AssetSlot, asset_spelled
+from comity.protocol.serialization.name_escaping import AssetPartitionKey, asset_spelled
 from comity.steps.storage.declared_columns import DeclaredColumns
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.introspection.internals import AssetGraph
-    from comity.steps.tables.column_checks import Window
+    from comity.steps.tables.column_checks import TimeWindow
 
 _DBT_MATERIALIZATION: Final = "dagster-dbt/materialization_type"
 ASSET_KEY: Final = "comity/asset"
@@ -147,9 +147,9 @@ def outputs_made(
     graph: AssetGraph,
     keys: Collection[dg.AssetKey],
     partitions: tuple[str, ...],
-    stores: Stores,
+    stores: ReversibilityByAsset,
     unseen: Collection[str],
-) -> Iterator[OutputForm]:
+) -> Iterator[OutputSpec]:
     """The outputs of a unit of work.
 
     A function may mix all of its inputs, whatever its definition says. A dbt model is only made from those it names.
@@ -180,7 +180,7 @@ def outputs_made(
         # A wrong value stops the step before it asks.
         subject_column(metadata)
         for partition in partitions if node.partitions_def is not None and partitions else ("",):
-            yield OutputForm(
+            yield OutputSpec(
                 name,
                 partition,
                 columns,
@@ -201,7 +201,7 @@ def inputs_read(
     outputs: tuple[dg.AssetKey, ...],
     read: Collection[dg.AssetKey],
     partitions: tuple[str, ...],
-) -> tuple[InputForm, ...]:
+) -> tuple[InputSpec, ...]:
     """The slots that a unit of work reads of the assets in `read`. `where` names the unit in errors.
 
     Raises:
@@ -209,12 +209,12 @@ def inputs_read(
     """
     if outputs:
         _require_sources_named(where, graph, read)
-    slots: set[AssetSlot] = set()
+    slots: set[AssetPartitionKey] = set()
     with partition_loading_context(dynamic_partitions_store=instance):
         for key in read:
             name = name_of(graph, key)
             if not graph.has(key) or graph.get(key).partitions_def is None:
-                slots.add(AssetSlot(name, ""))
+                slots.add(AssetPartitionKey(name, ""))
                 continue
             for child in outputs:
                 if key not in graph.get(child).parent_keys:
@@ -222,7 +222,8 @@ def inputs_read(
                 for partition in partitions if graph.get(child).partitions_def is not None else (None,):
                     mapped = graph.get_parent_partition_keys_for_child(partition, key, child)
                     slots.update(
-                        AssetSlot(name, str(part)) for part in mapped.partitions_subset.get_partition_keys()
+                        AssetPartitionKey(name, str(part))
+                        for part in mapped.partitions_subset.get_partition_keys()
                     )
                     if len(slots) > INPUTS_MAX:
                         raise ConfigError(
@@ -230,8 +231,8 @@ def inputs_read(
                             " once. Run it in smaller partition ranges."
                         )
             if not outputs:
-                slots.update(AssetSlot(name, part) for part in partitions or ("",))
-    return tuple(InputForm(asset=name, partition=partition) for name, partition in sorted(slots))
+                slots.update(AssetPartitionKey(name, part) for part in partitions or ("",))
+    return tuple(InputSpec(asset=name, partition=partition) for name, partition in sorted(slots))
 
 
 def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:
@@ -284,7 +285,7 @@ def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str)
     return DeclaredColumns(types, belongs_in(node, partition), subject_column(node.metadata))
 
 
-def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | Window]:
+def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | TimeWindow]:
     """The rows of one partition of an asset, by a column or by `partition_expr`. Raises as `declared_of`."""
     return _partition_filter(
         node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key
@@ -293,7 +294,7 @@ def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | W
 
 def _partition_filter(
     partitions: dg.PartitionsDefinition[Any] | None, expr: Any, partition: str, key: dg.AssetKey
-) -> dict[str, str | Window]:
+) -> dict[str, str | TimeWindow]:
     expr = expr.value if isinstance(expr, (dg.TextMetadataValue, dg.JsonMetadataValue)) else expr
     if partitions is None or not partition or expr is None:
         return {}
@@ -318,7 +319,7 @@ def _partition_filter(
     return {expr: _key_or_window(partitions, partition)}
 
 
-def _key_or_window(partitions: dg.PartitionsDefinition[Any], key: str) -> str | Window:
+def _key_or_window(partitions: dg.PartitionsDefinition[Any], key: str) -> str | TimeWindow:
     if isinstance(partitions, dg.TimeWindowPartitionsDefinition):
         window = partitions.time_window_for_partition_key(key)
         return window.start, window.end

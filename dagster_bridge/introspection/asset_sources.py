@@ -19,25 +19,25 @@ from comity.dagster_bridge.introspection.asset_facts import asset_name
 from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.introspection.internals import assets_defs_of, function_of
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.sources import Code, Source
+from comity.steps.evidence.sources import AssetSource, ProjectCode
 
 if TYPE_CHECKING:
     from comity.steps.evidence.dbt_sources import DbtSources
 
-Sources: TypeAlias = dict[str, Callable[[], Source]]
+SourceLoaders: TypeAlias = dict[str, Callable[[], AssetSource]]
 """By asset. A source is listed when it is first needed, because the process of a step needs only its own."""
 
 
-def sources_of(definitions: dg.Definitions, entry: Path) -> Sources:
+def sources_of(definitions: dg.Definitions, entry: Path) -> SourceLoaders:
     """The sources of the assets. Code that cannot be read has none."""
-    sources: Sources = {}
+    sources: SourceLoaders = {}
     with contextlib.suppress(ConfigError):
-        code, read = Code(entry), cache(_dbt_project)
+        code, read = ProjectCode(entry), cache(_dbt_project)
         resources = definitions.resources or {}
         for assets in assets_defs_of(definitions):
             source = cache(partial(_source, code, assets))
             for spec in assets.specs:
-                of_asset: Callable[[], Source] = source
+                of_asset: Callable[[], AssetSource] = source
                 if DBT_ID in spec.metadata:
                     used = [resources.get(key) for key in sorted(assets.required_resource_keys)]
                     of_asset = partial(_of_model, source, spec.metadata, used, read)
@@ -45,9 +45,9 @@ def sources_of(definitions: dg.Definitions, entry: Path) -> Sources:
     return sources
 
 
-def listed(sources: Mapping[str, Callable[[], Source]], assets: Iterable[str]) -> dict[str, Source]:
+def listed(sources: Mapping[str, Callable[[], AssetSource]], assets: Iterable[str]) -> dict[str, AssetSource]:
     """The sources of those assets that have one."""
-    by_asset: dict[str, Source] = {}
+    by_asset: dict[str, AssetSource] = {}
     for name in sorted(sources.keys() & assets):
         with contextlib.suppress(ConfigError):
             by_asset[name] = sources[name]()
@@ -61,11 +61,11 @@ def _dbt_project(folder: str) -> DbtSources:
 
 
 def _of_model(
-    of_op: Callable[[], Source],
+    of_op: Callable[[], AssetSource],
     metadata: Mapping[str, Any],
     resources: list[Any],
     read: Callable[[str], DbtSources],
-) -> Source:
+) -> AssetSource:
     """The source of a model. dbt's own process checks that it has parsed these files.
 
     Raises:
@@ -82,7 +82,7 @@ def _of_model(
     raise ConfigError(f"Cannot find the source files of {model}.")
 
 
-def _source(code: Code, assets: dg.AssetsDefinition) -> Source:
+def _source(code: ProjectCode, assets: dg.AssetsDefinition) -> AssetSource:
     functions = [inspect.unwrap(function_of(op)) for op in assets.node_def.iterate_op_defs()]
     known = [function.__code__ for function in functions if inspect.isfunction(function)]
     named = [(body.co_filename, body.co_qualname) for body in known]

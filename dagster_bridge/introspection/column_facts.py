@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.node.client import ColumnNoteForm
+from comity.node.client import ColumnAnnotationSpec
 
 COLUMN_SCHEMA: Final = "dagster/column_schema"
 COLUMN_LINEAGE: Final = "dagster/column_lineage"
@@ -36,7 +36,7 @@ def keeps_rows(metadata: Mapping[str, Any]) -> bool:
     return dbt_keeps_rows(manifest, str(metadata[DBT_ID]))
 
 
-def column_notes(metadata: Mapping[str, Any]) -> list[ColumnNoteForm]:
+def column_notes(metadata: Mapping[str, Any]) -> list[ColumnAnnotationSpec]:
     """The notes on the columns of an asset, from the metadata of its definition.
 
     Raises:
@@ -61,6 +61,6 @@ def column_notes(metadata: Mapping[str, Any]) -> list[ColumnNoteForm]:
         for name, names in traced.sources.items():
             sources[name].update(names)
     return [
-        ColumnNoteForm(name, sorted(classes[name]), sorted(sources[name]))
+        ColumnAnnotationSpec(name, sorted(classes[name]), sorted(sources[name]))
         for name in sorted({*classes, *sources})
     ]

@@ -15,7 +15,7 @@ from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFES
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, assets_defs_of
 from comity.node.client.export_detection import managers_elsewhere, sign_of_leaving, suggest_export
 from comity.protocol.serialization.name_escaping import asset_spelled
-from comity.steps.evidence.direct_writes import OwnWrite, find_writes_in_source
+from comity.steps.evidence.direct_writes import DirectWrite, find_writes_in_source
 
 _DEFAULT_MANAGER: Final = "io_manager"
 _PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
@@ -64,7 +64,7 @@ def get_dbt_schema(metadata: Mapping[str, Any]) -> str:
     return str(get_dbt_node(metadata).get("config", {}).get("schema") or "")
 
 
-def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False) -> list[OwnWrite]:
+def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False) -> list[DirectWrite]:
     """Return how a dbt model writes files: through its materialization, its hooks, its macros, or its Python code.
 
     With `is_restricted`, skip files that contain only the model's own table, to which Comity has applied the permit.
@@ -79,7 +79,7 @@ def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False)
     calls = {call.upper() for text in texts for call in _WRITES_FILE.findall(_COMMENTS.sub(" ", text))}
     if config.get("materialized") == "external" and not is_restricted:
         calls.add("external")
-    writes = [OwnWrite(call, path, 0) for call in sorted(calls)]
+    writes = [DirectWrite(call, path, 0) for call in sorted(calls)]
     if model.get("language") == "python":
         writes += find_writes_in_source(model.get("raw_code") or "", path)
     return writes
@@ -107,7 +107,7 @@ def dbt_folder(metadata: Mapping[str, Any]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class WeakSigns:
+class ExportHints:
     """The facts of a project that only make a step warn.
 
     Attributes:
@@ -125,7 +125,7 @@ class WeakSigns:
         return asset_spelled(name) in self.read
 
 
-def weak_signs(definitions: dg.Definitions) -> WeakSigns:
+def weak_signs(definitions: dg.Definitions) -> ExportHints:
     shared: Mapping[str, Any] = definitions.resources or {}
     stores, read = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
     for assets in assets_defs_of(definitions):
@@ -138,7 +138,7 @@ def weak_signs(definitions: dg.Definitions) -> WeakSigns:
     elsewhere = managers_elsewhere(list(stores.values()))
     managers = {key: store[0] for key, store in stores.items() if store and store[0] in elsewhere}
     names = frozenset(asset_spelled("/".join(key.path)) for key in stores.keys() & read)
-    return WeakSigns(frozenset(stores.keys() - read), managers, names)
+    return ExportHints(frozenset(stores.keys() - read), managers, names)
 
 
 def signs_in_step(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:

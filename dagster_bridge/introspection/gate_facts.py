@@ -14,7 +14,7 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
-from comity.node.client import ContextForm, SourcesForm
+from comity.node.client import SourceManifest, StepMeasurement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.evidence.sources import sources_form
@@ -36,7 +36,7 @@ class GateFacts(msgspec.Struct, frozen=True):
     """
 
     code: str
-    context: ContextForm
+    context: StepMeasurement
     purpose: str = ""
     credential: str = ""
     location: str = ""
@@ -45,11 +45,11 @@ class GateFacts(msgspec.Struct, frozen=True):
     stores: dict[str, Reversibility] = {}  # msgspec copies it
     purposes: dict[str, str] = {}
     unseen: tuple[str, ...] = ()
-    sources: SourcesForm = msgspec.field(default_factory=SourcesForm)
+    sources: SourceManifest = msgspec.field(default_factory=SourceManifest)
     pooled: tuple[str, ...] = ()
 
 
-class SeveralGatesError(ConfigError):
+class ConflictingGatesError(ConfigError):
     """Merged definitions have gates with different options. From outside, nobody can tell which asset has which."""
 
 
@@ -66,7 +66,7 @@ def announce(definitions: dg.Definitions, facts: GateFacts) -> None:
             " support."
         )
     if len(msgspec.json.encode(facts.sources)) > SOURCES_BYTES_MAX:
-        facts = msgspec.structs.replace(facts, sources=SourcesForm(), asks_at_step=True)
+        facts = msgspec.structs.replace(facts, sources=SourceManifest(), asks_at_step=True)
     data = msgspec.json.encode(facts, order="deterministic")
     metadata[GATE_PREFIX + sha256(data).hex()[:16]] = dg.TextMetadataValue(data.decode())
 
@@ -84,10 +84,10 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
     gates = [_read(value) for value in entries]
     first, *others = gates
     bare = partial(
-        msgspec.structs.replace, stores={}, purposes={}, unseen=(), pooled=(), sources=SourcesForm()
+        msgspec.structs.replace, stores={}, purposes={}, unseen=(), pooled=(), sources=SourceManifest()
     )
     if any(bare(other) != bare(first) for other in others):
-        raise SeveralGatesError(
+        raise ConflictingGatesError(
             "The definitions in this code location were passed to govern() with conflicting options."
         )
     stores = {name: kind for gate in gates for name, kind in gate.stores.items()}

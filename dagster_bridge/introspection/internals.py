@@ -66,7 +66,7 @@ __all__ = [
 AssetGraph: TypeAlias = BaseAssetGraph[Any]
 """The graph of a running job's assets, or that of a code location as other processes see it."""
 
-Shield: TypeAlias = contextlib.AbstractContextManager[None]
+ErrorRedactor: TypeAlias = contextlib.AbstractContextManager[None]
 
 NODES_MAX: Final = 100_000
 """Ops and graphs of one code location, nested ones included. A definition that contains itself ends here."""
@@ -93,12 +93,12 @@ class ComputeGate(Protocol):
         """Return the command that the step's function runs instead of a command of dbt."""
         ...
 
-    def enter(self) -> ComputeWatch | None:
+    def enter(self) -> ResultInspector | None:
         """Called before the function runs. Raises if it may not run. Returns None if its results are not looked at."""
         ...
 
 
-class Stores(Protocol):
+class StorageHooks(Protocol):
     """Looks at everything that passes between the steps with a gate and the stores of the project."""
 
     def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
@@ -119,7 +119,7 @@ class Stores(Protocol):
         """Return what Dagster may store of an output. Raises if it may store nothing."""
         ...
 
-    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> Shield | None:
+    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> ErrorRedactor | None:
         """The context in which the IO manager gets an output, if its errors could show withheld values."""
         ...
 
@@ -132,7 +132,7 @@ class Stores(Protocol):
         ...
 
 
-class ComputeWatch(Protocol):
+class ResultInspector(Protocol):
     """Looks at each result of a governed step before Dagster sees it."""
 
     def look(self, result: object) -> object:
@@ -241,7 +241,7 @@ def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> 
 
 
 @contextlib.contextmanager
-def _shielded(context: StepExecutionContext, shield: Shield | None) -> Generator[None]:
+def _shielded(context: StepExecutionContext, shield: ErrorRedactor | None) -> Generator[None]:
     """Let a step's IO manager handle one output within a shield, before Dagster sees its errors."""
     if shield is None:
         yield
@@ -418,7 +418,7 @@ def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     return place
 
 
-def place_step_gates(stores: Stores) -> None:
+def place_step_gates(stores: StorageHooks) -> None:
     """Let the gate of a step look at what the step loads, stores and reports, and at how it fails.
 
     The managers are known only when a run resolves its resources, and each can be of any class. Dagster loads every
@@ -548,7 +548,7 @@ def _governed_command(command: Sequence[str]) -> Sequence[str]:
 class _GatedManager:
     """A manager as Dagster sees it, if the step that reads has a gate."""
 
-    stores: Stores
+    stores: StorageHooks
     gate: ComputeGate
     manager: Any
 
@@ -631,7 +631,7 @@ def _wrapper_of_same_kind(function: Callable[..., Any], gate: ComputeGate) -> Ca
     return governed_function
 
 
-def _looked_at(result: object, watch: ComputeWatch | None) -> object:
+def _looked_at(result: object, watch: ResultInspector | None) -> object:
     """Pass the return value of a function to the watch, and return what Dagster may see of it."""
     if watch is None:
         return result
@@ -641,11 +641,11 @@ def _looked_at(result: object, watch: ComputeWatch | None) -> object:
     return watch.look(result)
 
 
-def _watched(results: Iterable[Any], watch: ComputeWatch) -> Iterator[Any]:
+def _watched(results: Iterable[Any], watch: ResultInspector) -> Iterator[Any]:
     for result in results:
         yield watch.look(result)
 
 
-async def _watched_async(results: AsyncIterator[Any], watch: ComputeWatch) -> AsyncIterator[Any]:
+async def _watched_async(results: AsyncIterator[Any], watch: ResultInspector) -> AsyncIterator[Any]:
     async for result in results:
         yield watch.look(result)

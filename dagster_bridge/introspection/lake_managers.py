@@ -16,9 +16,9 @@ from comity.dagster_bridge.introspection.project_io_managers import (
 )
 
 if TYPE_CHECKING:
-    from comity.steps.lakes.partitions import Where
-    from comity.steps.lakes.snapshot import Lake
-    from comity.steps.lakes.writing import Mode
+    from comity.steps.lakes.partitions import PartitionSelector
+    from comity.steps.lakes.snapshot import LakeSnapshot
+    from comity.steps.lakes.writing import WriteMode
 
 _DELTA: Final = "DeltaLakeDbClient"
 _ICEBERG: Final = "IcebergDbClient"
@@ -37,7 +37,7 @@ def lake_kind(manager: Any) -> str:
     return next((base.__name__ for base in writer.__class__.__mro__ if base.__name__ in _REBUILD), "")
 
 
-def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
+def lake_of(manager: Any, context: Any, partition: str) -> LakeSnapshot | None:
     """The snapshot of a partition that an IO manager loads or writes to; None if it has no lake table."""
     if not (kind := lake_kind(manager)):
         return None
@@ -60,12 +60,12 @@ def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
         return delta_at(connection.table_uri, connection.storage_options, where)
 
 
-def partition_of(manager: Any, context: Any, partition: str) -> Where:
+def partition_of(manager: Any, context: Any, partition: str) -> PartitionSelector:
     """The rows of a partition that an IO manager writes, also if it has no table yet."""
     return _where(manager, loading_context(context, None, partition), partition)
 
 
-def _where(manager: Any, loading: Any, partition: str) -> Where:
+def _where(manager: Any, loading: Any, partition: str) -> PartitionSelector:
     if lake_kind(manager) == _POLARS:
         is_shared = partition and _entries(loading.upstream_output.definition_metadata).get("partition_by")
         return (
@@ -80,9 +80,9 @@ def _key_or_window(keys: Any) -> Any:
     return (keys.start.replace(tzinfo=None), keys.end.replace(tzinfo=None)) if is_window else str(keys[0])
 
 
-def mode_of(manager: Any, context: Any) -> Mode:
+def mode_of(manager: Any, context: Any) -> WriteMode:
     """The way in which an IO manager for lake tables will write an output."""
-    from comity.steps.lakes.writing import DROP_FIRST, Mode
+    from comity.steps.lakes.writing import DROP_FIRST, WriteMode
 
     kind = lake_kind(manager)
     early, config = _entries(context.definition_metadata), _entries(context.resource_config)
@@ -114,7 +114,7 @@ def mode_of(manager: Any, context: Any) -> Mode:
         f" {_REBUILD[kind]}."
     )
     retype = DROP_FIRST if kind == _ICEBERG or columns else rebuild
-    return Mode(rebuild, retype, keeps_rows, replaces_schema, tuple(keys), tuple(columns))
+    return WriteMode(rebuild, retype, keeps_rows, replaces_schema, tuple(keys), tuple(columns))
 
 
 def _plain(value: Any) -> Any:

@@ -27,10 +27,10 @@ from comity.dagster_bridge.introspection.instance import (
 )
 from comity.dagster_bridge.introspection.internals import partition_loading_context
 from comity.dagster_bridge.introspection.partner_mappings import require_safe_mappings
-from comity.dagster_bridge.introspection.reversibility import Stores
-from comity.node.client import LAUNCHED_LATER_MAX, LAUNCHED_STEPS_MAX, InputForm, LaunchedStep, OutputForm
+from comity.dagster_bridge.introspection.reversibility import ReversibilityByAsset
+from comity.node.client import LAUNCHED_LATER_MAX, LAUNCHED_STEPS_MAX, InputSpec, LaunchStepSpec, OutputSpec
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetSlot
+from comity.protocol.serialization.name_escaping import AssetPartitionKey
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.introspection.internals import AssetGraph
@@ -45,10 +45,10 @@ class PlannedStep:
 
     name: str
     keys: Mapping[str, dg.AssetKey]
-    outputs: tuple[OutputForm, ...]
-    inputs: tuple[InputForm, ...]
-    inside: frozenset[AssetSlot] = frozenset()
-    outside: tuple[InputForm, ...] = ()
+    outputs: tuple[OutputSpec, ...]
+    inputs: tuple[InputSpec, ...]
+    inside: frozenset[AssetPartitionKey] = frozenset()
+    outside: tuple[InputSpec, ...] = ()
     """The inputs, with those that the run itself makes replaced by what these are made of."""
     together: bool = False
     """Whether Dagster makes its assets only together: one function without `can_subset`, or one graph."""
@@ -56,16 +56,16 @@ class PlannedStep:
     """Whether it pools answers, or reads what the run pools. Only its step can know the owners of its inputs."""
 
     @property
-    def slots(self) -> frozenset[AssetSlot]:
-        return frozenset(AssetSlot(output.asset, output.partition) for output in self.outputs)
+    def slots(self) -> frozenset[AssetPartitionKey]:
+        return frozenset(AssetPartitionKey(output.asset, output.partition) for output in self.outputs)
 
-    def launched(self, purpose: str) -> LaunchedStep:
+    def launched(self, purpose: str) -> LaunchStepSpec:
         """The unit as it is asked for. `purpose` is that of its assets, if they name one."""
-        return LaunchedStep(self.name, list(self.outputs), list(self.inputs), self.together, purpose)
+        return LaunchStepSpec(self.name, list(self.outputs), list(self.inputs), self.together, purpose)
 
-    def foreseen(self, purpose: str) -> LaunchedStep:
+    def foreseen(self, purpose: str) -> LaunchStepSpec:
         """The unit as a dry run can judge it before its inputs exist: with `outside` as its inputs."""
-        return LaunchedStep(self.name, list(self.outputs), list(self.outside), self.together, purpose)
+        return LaunchStepSpec(self.name, list(self.outputs), list(self.outside), self.together, purpose)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ def launch_facts(
     run: dg.DagsterRun,
     graph: AssetGraph,
     instance: dg.DagsterInstance,
-    stores: Stores,
+    stores: ReversibilityByAsset,
     unseen: Collection[str],
     pooled: Collection[str] = (),
 ) -> LaunchFacts | None:
@@ -154,7 +154,7 @@ def _planned_step(
     graph: AssetGraph,
     instance: dg.DagsterInstance,
     partitions: tuple[str, ...],
-    stores: Stores,
+    stores: ReversibilityByAsset,
     unseen: Collection[str],
 ) -> PlannedStep:
     where = f"step {name}"
@@ -197,7 +197,7 @@ def _partitions(
 
 def _in_order(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
     """The units with `inside` and `outside` filled in, each after the units that make its inputs."""
-    maker: dict[AssetSlot, PlannedStep] = {slot: unit for unit in units for slot in unit.slots}
+    maker: dict[AssetPartitionKey, PlannedStep] = {slot: unit for unit in units for slot in unit.slots}
     done: dict[str, PlannedStep] = {}
     waiting = list(units)
     while waiting:
@@ -209,24 +209,24 @@ def _in_order(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
     return tuple(done.values())
 
 
-def _makers(unit: PlannedStep, maker: Mapping[AssetSlot, PlannedStep]) -> set[str]:
-    slots = (AssetSlot(read.asset, read.partition) for read in unit.inputs)
+def _makers(unit: PlannedStep, maker: Mapping[AssetPartitionKey, PlannedStep]) -> set[str]:
+    slots = (AssetPartitionKey(read.asset, read.partition) for read in unit.inputs)
     return {maker[slot].name for slot in slots if slot in maker} - {unit.name}
 
 
 def _with_inputs_traced(
-    unit: PlannedStep, maker: Mapping[AssetSlot, PlannedStep], done: Mapping[str, PlannedStep]
+    unit: PlannedStep, maker: Mapping[AssetPartitionKey, PlannedStep], done: Mapping[str, PlannedStep]
 ) -> PlannedStep:
-    inside: set[AssetSlot] = set()
-    outside: set[AssetSlot] = set()
+    inside: set[AssetPartitionKey] = set()
+    outside: set[AssetPartitionKey] = set()
     for unit_input in unit.inputs:
-        slot = AssetSlot(unit_input.asset, unit_input.partition)
+        slot = AssetPartitionKey(unit_input.asset, unit_input.partition)
         source = maker.get(slot)
         if source is None or source.name == unit.name:
             outside.add(slot)
         elif source.name in done:
             inside.add(slot)
-            outside.update(AssetSlot(far.asset, far.partition) for far in done[source.name].outside)
-    forms = tuple(InputForm(asset=asset, partition=partition) for asset, partition in sorted(outside))
+            outside.update(AssetPartitionKey(far.asset, far.partition) for far in done[source.name].outside)
+    forms = tuple(InputSpec(asset=asset, partition=partition) for asset, partition in sorted(outside))
     awaits = unit.awaits_answers or any(done[maker[slot].name].awaits_answers for slot in inside)
     return replace(unit, inside=frozenset(inside), outside=forms, awaits_answers=awaits)

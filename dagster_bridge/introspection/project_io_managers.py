@@ -33,7 +33,7 @@ from comity.dagster_bridge.introspection.internals import (
 )
 from comity.dagster_bridge.introspection.step_facts import named_inputs
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.project_stores.stored_content import KeptTable
+from comity.steps.project_stores.stored_content import ExistingTable
 from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
 from comity.steps.tables.open_file import AnyPath
 
@@ -164,7 +164,7 @@ def is_database(manager: object) -> bool:
 
 def table_kept(
     manager: Any, context: StepExecutionContext, output: dg.Output[Any], withheld: Sequence[str]
-) -> KeptTable | None:
+) -> ExistingTable | None:
     """The table that an IO manager is about to write to; None if there is no table that stays.
 
     Raises:
@@ -204,7 +204,7 @@ def storing_context(
     return untyped.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
 
 
-def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None:
+def _table_loaded(manager: Any, storing: Any, value: object) -> ExistingTable | None:
     """The table that an IO manager loads; None if it only writes, finds no file, or loads a value without columns.
 
     If loading fails and Dagster knows an earlier materialization, this raises `UnwritableError`.
@@ -227,10 +227,10 @@ def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None
             f" asset wipe {name}`.",
         ) from exc
     columns = getattr(table, "columns", None)
-    return None if columns is None else KeptTable("", tuple(map(str, columns)))
+    return None if columns is None else ExistingTable("", tuple(map(str, columns)))
 
 
-def _table_in_database(client: Any, storing: Any, table: Any) -> KeptTable | None:
+def _table_in_database(client: Any, storing: Any, table: Any) -> ExistingTable | None:
     """The table as its own database describes it. Only an empty answer of the catalogue says that there is none."""
     name = f"{table.schema}.{table.table}"
     try:
@@ -239,7 +239,7 @@ def _table_in_database(client: Any, storing: Any, table: Any) -> KeptTable | Non
                 # A format such as Delta or Iceberg: it replaces a version at once, and knows columns by their names.
                 return None
             columns, _ = _run_query(connection, f"{client.get_select_statement(table)} WHERE 1 = 0")
-            return KeptTable(name, tuple(columns))
+            return ExistingTable(name, tuple(columns))
     except Exception as exc:  # noqa: BLE001  # each library has errors of its own
         # The error itself would keep its connection open, and with it DuckDB's file locked.
         error = _in_short(exc)
@@ -408,11 +408,11 @@ def instance_of(context: dg.InputContext) -> dg.DagsterInstance | None:
 
 def is_default_manager(manager: object, instance: dg.DagsterInstance) -> bool:
     """Whether an IO manager is the one that Dagster gives to definitions that name none."""
-    default = PickledValues(instance).manager
+    default = PickledValueStore(instance).manager
     return type(manager) is type(default) and getattr(manager, "base_dir", None) == default.base_dir
 
 
-class PickledValues:
+class PickledValueStore:
     """Values that are no tables, in the files in which Dagster's own IO manager keeps them for one instance.
 
     Dagster uses that IO manager for assets that name none, so such an asset keeps its value under the governed IO
@@ -441,13 +441,13 @@ class PickledValues:
                 path.unlink(missing_ok=True)
 
 
-Load: TypeAlias = Callable[[dg.IOManager, dg.InputContext], object]
+LoadFunction: TypeAlias = Callable[[dg.IOManager, dg.InputContext], object]
 
 
 class _LoadOnlyManager(dg.IOManager):
     """An IO manager that only loads: by a function, which gets an IO manager of the project."""
 
-    def __init__(self, manager: dg.IOManager, load: Load) -> None:
+    def __init__(self, manager: dg.IOManager, load: LoadFunction) -> None:
         self._manager, self._load = manager, load
 
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
@@ -460,7 +460,7 @@ class _LoadOnlyManager(dg.IOManager):
 class AssetLoader(AssetValueLoader):
     """Loads the assets of a graph outside of any run, through a function that gets their IO manager."""
 
-    def __init__(self, graph: Any, instance: dg.DagsterInstance, load: Load) -> None:
+    def __init__(self, graph: Any, instance: dg.DagsterInstance, load: LoadFunction) -> None:
         super().__init__({key: graph.get(key).assets_def for key in graph.get_all_asset_keys()}, instance)
         self._load = load
 

@@ -21,7 +21,7 @@ PURPOSE_KEY: Final = "comity/purpose"
 
 
 @dataclass(frozen=True, slots=True)
-class Purposes:
+class PurposeResolver:
     """The purposes of a code location.
 
     Attributes:
@@ -42,7 +42,7 @@ class Purposes:
         return self.own(assets) or run or self.otherwise
 
 
-def purposes_of(definitions: dg.Definitions, otherwise: str) -> Purposes:
+def purposes_of(definitions: dg.Definitions, otherwise: str) -> PurposeResolver:
     """The purposes that the definitions name.
 
     One function works for one purpose. So an asset that names none has the purpose of the others that its function
@@ -66,7 +66,7 @@ def purposes_of(definitions: dg.Definitions, otherwise: str) -> Purposes:
             )
         for purpose in named:
             by_asset |= {asset_name(key, assets.specs_by_key[key].metadata): purpose for key in assets.keys}
-    return Purposes(otherwise, by_asset)
+    return PurposeResolver(otherwise, by_asset)
 
 
 def _declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:

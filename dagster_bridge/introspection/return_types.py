@@ -39,7 +39,7 @@ SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class AssetProducer:
     """The op that makes an asset, and its output. In a graph this can be another op than the one that runs now."""
 
     key: dg.AssetKey
@@ -69,7 +69,7 @@ class Origin:
         function: Any = function_of(self.op)
         function = function.__wrapped__ if gate_of(self.op) is not None else function
         # The code object is that of a decorator's wrapper, which may change the value.
-        kinds = _Source(self, _source_of(getattr(function, "__code__", None))).kinds()
+        kinds = _FunctionBody(self, _source_of(getattr(function, "__code__", None))).kinds()
         if object not in kinds:
             return min(kinds - {NoneType}, key=str, default=NoneType)
         annotation = str(getattr(function, "__annotations__", {}).get("return"))
@@ -77,16 +77,16 @@ class Origin:
         return NoneType if is_result and not re.search(r"\bvalue\s*=", _source_of(function)) else object
 
 
-def origins_of(context: StepExecutionContext) -> Iterator[Origin]:
+def origins_of(context: StepExecutionContext) -> Iterator[AssetProducer]:
     """Yield the origin of each asset that a step, or the graph around it, makes in this run."""
     yield from origins_in(context.assets_def) if context.assets_def is not None else ()
 
 
-def origins_in(assets: Any) -> Iterator[Origin]:
+def origins_in(assets: Any) -> Iterator[AssetProducer]:
     """Yield the origin of each asset of an `AssetsDefinition`."""
     for name, key in assets.keys_by_output_name.items():
         output, _ = assets.node_def.resolve_output_to_origin(name, None)
-        yield Origin(key, assets.node_def.resolve_output_to_origin_op_def(name), output)
+        yield AssetProducer(key, assets.node_def.resolve_output_to_origin_op_def(name), output)
 
 
 def syntax_of(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
@@ -110,10 +110,10 @@ def _source_of(code: Any) -> str:
     return ""
 
 
-class _Source:
+class _FunctionBody:
     """The statements of a function, without those of the functions within it."""
 
-    def __init__(self, origin: Origin, text: str) -> None:
+    def __init__(self, origin: AssetProducer, text: str) -> None:
         self._origin = origin
         self._uses_pipes = "pipes" in text.lower()
         self._nodes: list[ast.AST] = []

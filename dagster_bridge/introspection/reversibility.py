@@ -16,13 +16,13 @@ import dagster as dg
 from comity.dagster_bridge.introspection.internals import assets_defs_of
 from comity.steps.storage.interfaces import Reversibility
 
-Stores: TypeAlias = Mapping[str, Reversibility]
+ReversibilityByAsset: TypeAlias = Mapping[str, Reversibility]
 """Assets that a store of versions keeps, by key with /: whether the store can put back the version before."""
-NO_STORES: Final[Stores] = MappingProxyType({})
+NO_STORES: Final[ReversibilityByAsset] = MappingProxyType({})
 
 
 @runtime_checkable
-class KeepsVersions(Protocol):
+class VersionedIOManager(Protocol):
     """An IO manager over a store of versions. It can also keep results where readers do not see them."""
 
     @property
@@ -31,7 +31,7 @@ class KeepsVersions(Protocol):
         ...
 
 
-def stores_of(definitions: dg.Definitions, elsewhere: Collection[str] = ()) -> Stores:
+def stores_of(definitions: dg.Definitions, elsewhere: Collection[str] = ()) -> ReversibilityByAsset:
     """The assets that are kept in stores of versions, but for those whose data are kept `elsewhere`."""
     stores: dict[str, Reversibility] = {}
     shared: Mapping[str, Any] = definitions.resources or {}
@@ -45,6 +45,6 @@ def stores_of(definitions: dg.Definitions, elsewhere: Collection[str] = ()) -> S
                 continue
             manager_key = assets.get_io_manager_key_for_asset_key(key)
             manager = own.get(manager_key, shared.get(manager_key))
-            if isinstance(manager, KeepsVersions) and path not in elsewhere:
+            if isinstance(manager, VersionedIOManager) and path not in elsewhere:
                 stores[path] = manager.reversibility
     return stores

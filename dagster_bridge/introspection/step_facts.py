@@ -27,8 +27,8 @@ from comity.dagster_bridge.introspection.partner_mappings import (
     require_safe_mappings,
 )
 from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
-from comity.dagster_bridge.introspection.reversibility import Stores
-from comity.node.client import StepForm
+from comity.dagster_bridge.introspection.reversibility import ReversibilityByAsset
+from comity.node.client import StepRequest
 from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.serialization.identifiers import sha256
 
@@ -45,7 +45,7 @@ _ROOT_TAG: Final = "dagster/root_run_id"
 class StepFacts:
     """Facts of one unit of work in one run. Assets are named by id; the organization's own ids omit the member."""
 
-    form: StepForm
+    form: StepRequest
     """The part of the intent that Dagster knows. The tag with its ticket proves nothing; the signed ticket does."""
     origins: frozenset[str]
     """Every asset that the outputs come from, however far up."""
@@ -61,7 +61,9 @@ class StepFacts:
         return frozenset(step_input.asset for step_input in self.form.inputs)
 
 
-def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection[str]) -> StepFacts:
+def step_facts(
+    context: StepExecutionContext, stores: ReversibilityByAsset, unseen: Collection[str]
+) -> StepFacts:
     """Read the facts of a step's unit of work.
 
     Raises:
@@ -84,7 +86,7 @@ def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection
     ]
     inputs = inputs_read(where, graph, context.instance, keys, read, partitions)
     checks = assets_def.check_keys if assets_def is not None else ()
-    form = StepForm(
+    form = StepRequest(
         orchestrator="dagster",
         run=context.run_id,
         step=context.node_handle.root.name if assets_def is not None else context.step.key,

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 from pydantic import Field, field_validator
 
-from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager, Reader
+from comity.dagster_bridge.io_managers.governed_io_manager import AssetReader, GovernedIOManager
 from comity.dagster_bridge.ungoverned_tests import place_of
 from comity.node.client import NodeClient
 from comity.steps.node_access.governed_assets import read_governed_assets
@@ -19,7 +19,7 @@ from comity.steps.storage.disk.local_paths import local_setting
 from comity.steps.storage.exchange.settings import locations_setting
 from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.interfaces import Slot, StoredVersion, WrittenFile
+from comity.steps.storage.interfaces import AssetPartition, StoredVersion, WrittenFile
 
 log = logging.getLogger("comity.dagster_bridge")
 
@@ -116,12 +116,12 @@ class GovernedFilesIOManager(GovernedIOManager):
         return place_of(self.base)
 
     def _admitted(
-        self, reader: Reader, asset: InputAsset[Any], partition: str, version: StoredVersion[Any]
+        self, reader: AssetReader, asset: InputAsset[Any], partition: str, version: StoredVersion[Any]
     ) -> None:
         governed = read_governed_assets(self._home()) if not asset.partners and self.publish else None
         if governed is None:
             return
-        slot = Slot.named(asset.name, partition)
+        slot = AssetPartition.named(asset.name, partition)
         wildcard = self._store().copy_if_due(reader.client, governed.member, slot, version).given
         if wildcard is not None:
             log.warning("Comity: %s", wildcard.in_words())

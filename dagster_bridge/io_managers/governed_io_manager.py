@@ -41,31 +41,35 @@ from comity.dagster_bridge.introspection.internals import (
     gate_of,
     pickling_manager,
 )
-from comity.dagster_bridge.introspection.project_io_managers import PickledValues, instance_of, partitions_in
+from comity.dagster_bridge.introspection.project_io_managers import (
+    PickledValueStore,
+    instance_of,
+    partitions_in,
+)
 from comity.dagster_bridge.io_managers.sealed_values import SealedValue, opened_value, sealed_value
 from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client import NodeClient, PermittedOutput, TermForm
+from comity.node.client import CodedReason, NodeClient, PermittedOutput
 from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import with_article
 from comity.steps.enforcement.obligations import changes_values, withheld_groups
 from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, missing, refusing, unusable
-from comity.steps.lifecycle.reading import KeyOf, opened, verified
+from comity.steps.lifecycle.reading import KeyLookup, opened, verified
 from comity.steps.lifecycle.saved_output import noting_append
 from comity.steps.lifecycle.staged_output import StagedOutput
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.node_access.node_location import NodePlace, client_of, node_place
+from comity.steps.node_access.node_location import NodeLocation, client_of, node_place
 from comity.steps.storage.disk.asset_folder import INTERMEDIATE_FOLDER
 from comity.steps.storage.disk.file_system import make_private
 from comity.steps.storage.exchange.partner_copies import CopyFailedError
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
 from comity.steps.storage.interfaces import (
+    AssetPartition,
     FileError,
     FileMissingError,
     MeasuredVersion,
     Reversibility,
-    Slot,
     StoredVersion,
     words_of,
 )
@@ -80,7 +84,7 @@ KEY_OF: Final = "comity/key_of"
 
 
 @dataclass(frozen=True, slots=True)
-class Reader:
+class AssetReader:
     """The reader of an asset: a step of a run or, without a gate, something outside of any run.
 
     `stated` are the inputs that the node was told about when the step asked for its permit.
@@ -88,7 +92,7 @@ class Reader:
 
     gate: Gate | None
     step: GovernedStep | None
-    home: NodePlace | None
+    home: NodeLocation | None
     stated: frozenset[str] = frozenset()
 
     def verifies(self, asset: InputAsset[Any]) -> bool:
@@ -108,7 +112,9 @@ class Reader:
         governed = read_governed_assets(home or self.home)
         return governed is None or governed.name([asset.name])
 
-    def admitted(self, asset: InputAsset[C], partition: str, key_of: KeyOf | None = None) -> StoredVersion[C]:
+    def admitted(
+        self, asset: InputAsset[C], partition: str, key_of: KeyLookup | None = None
+    ) -> StoredVersion[C]:
         """The version of one partition that the node admits. Raises as `verified` and `opened`."""
         if self.step is not None:
             return self.step.read(asset, partition)
@@ -166,11 +172,11 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return self.are_tables(value, ()) or isinstance(value, Mapping)
 
     def _holds_kind(self, kind: type, permitted: PermittedOutput) -> bool:
-        from comity.steps.tables.data_frames import WantedTableType
+        from comity.steps.tables.data_frames import RequestedTableType
 
         if issubclass(kind, self._written_kind):
             return changes_values(permitted) or not withheld_groups(permitted)
-        wanted = WantedTableType.of(kind, None)
+        wanted = RequestedTableType.of(kind, None)
         is_table = wanted.kind is not None or hasattr(kind, "__arrow_c_stream__")
         return is_table or (wanted.by_partition and bool(permitted.partition))
 
@@ -198,11 +204,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
     def beside(self, instance: dg.DagsterInstance) -> dg.IOManager:
         """The IO manager that keeps other values than tables (see `BindsContent`)."""
-        manager: dg.IOManager = PickledValues(instance).manager
+        manager: dg.IOManager = PickledValueStore(instance).manager
         return manager
 
     @overload
-    def before_work(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None: ...
+    def before_work(
+        self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
+    ) -> None: ...
     @overload
     def before_work(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None: ...
     def before_work(self, *given: Any, **named: Any) -> None:
@@ -215,7 +223,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         check: Callable[..., None] = self._check_way if has_way else self._check_step
         check(*given, **named)
 
-    def prepare_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
+    def prepare_step(
+        self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
+    ) -> None:
         """The gate's call of `before_work`. A subclass from before 0.3.0 gets the arguments that it knows."""
         if "way" in signature(self.before_work).parameters:
             self.before_work(key, outputs, kept_in(course.answer))
@@ -223,15 +233,17 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         else:
             self.before_work(course, key, outputs)
 
-    def _check_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
+    def _check_step(
+        self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
+    ) -> None:
         with refusing(WriteRefused, f"Cannot materialize {'/'.join(key.path)}", None):
-            slots = [Slot(tuple(key.path), output.partition) for output in outputs]
+            slots = [AssetPartition(tuple(key.path), output.partition) for output in outputs]
             course.require_place(self._store(), slots)
 
     @as_failures()
     def _check_way(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None:
         with refusing(WriteRefused, f"Cannot materialize {'/'.join(key.path)}", None):
-            slots = [Slot(tuple(key.path), output.partition) for output in outputs]
+            slots = [AssetPartition(tuple(key.path), output.partition) for output in outputs]
             self._store().require_place(way, slots, outputs)
 
     @as_failures()
@@ -250,7 +262,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         partitions = partitions_in(context) if context.has_asset_partitions else ()
         step = self._step(context.step_context, name)
         judged = step if step is not None and step.has_permit else None
-        pickled = PickledValues(context.step_context.instance)
+        pickled = PickledValueStore(context.step_context.instance)
         if not self.are_tables(obj, partitions):
             if judged is not None and judged.seals(name):
                 returned = with_article(type(obj).__name__)
@@ -258,13 +270,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                     f"The policy requires {name} to be sealed, but only tables can be sealed, and the"
                     f" asset's function returned {returned}."
                 )
-                raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], judged.answer)
+                raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], judged.answer)
             # The gate holds the value to its permit, and records it.
             pickled.write(context, obj)
             return
         try:
             values = _values_by_partition(context, name, obj, partitions)
-            tables = {Slot(tuple(asset), partition): value for partition, value in values.items()}
+            tables = {AssetPartition(tuple(asset), partition): value for partition, value in values.items()}
             if judged is None:
                 self._store().write_ungoverned(tables, _find_preview(context.step_context) or IN_PLACE)
                 pickled.forget(context)
@@ -351,7 +363,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         raise NotImplementedError
 
     def _admitted(
-        self, reader: Reader, asset: InputAsset[Any], partition: str, version: StoredVersion[Any]
+        self, reader: AssetReader, asset: InputAsset[Any], partition: str, version: StoredVersion[Any]
     ) -> None:
         """Called with each version that the node has admitted."""
 
@@ -367,7 +379,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         pickled: Mapping[str, object] = {}
         if not reader.verifies(asset):
             instance = instance_of(context)
-            pickled = PickledValues(instance).read(context) if instance is not None else {}
+            pickled = PickledValueStore(instance).read(context) if instance is not None else {}
         left = [key for key in partitions if key not in pickled]
         tables = (
             (key, store.parsed(version, partners=asset.partners))
@@ -376,7 +388,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return input_value(context, partitions, tables, reader.step, pickled)
 
     def _find_versions(
-        self, context: dg.InputContext, reader: Reader, asset: InputAsset[Any], partitions: Sequence[str]
+        self, context: dg.InputContext, reader: AssetReader, asset: InputAsset[Any], partitions: Sequence[str]
     ) -> Iterator[tuple[str, StoredVersion[Any]]]:
         """The version of each partition, verified if the asset is governed."""
         options = context.definition_metadata or {}
@@ -397,13 +409,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             else:
                 yield partition, version
 
-    def _reader(self, context: StepExecutionContext | None, asset: str) -> Reader:
+    def _reader(self, context: StepExecutionContext | None, asset: str) -> AssetReader:
         if context is not None:
             step = self._step(context, asset)
             gate = gate_of(context.op_def)
             if isinstance(gate, Gate):
-                return Reader(gate, step, self._home(), gate.stated(context))
-        return Reader(gate=None, step=None, home=self._home())
+                return AssetReader(gate, step, self._home(), gate.stated(context))
+        return AssetReader(gate=None, step=None, home=self._home())
 
     def _step(self, context: StepExecutionContext, name: str) -> GovernedStep | None:
         """The gate's step, as `Gate.step`. Without a gate, an asset that may be governed raises `WriteRefused`.
@@ -420,11 +432,11 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             raise WriteRefused(
                 f"{name} may be covered by a policy, but these definitions were not passed to govern(defs)."
                 " Without that call, a run cannot get a permit or the keys for sealed assets.",
-                [TermForm("definitions_not_governed")],
+                [CodedReason("definitions_not_governed")],
             )
         return None
 
-    def _home(self) -> NodePlace | None:
+    def _home(self) -> NodeLocation | None:
         return node_place(self.home)
 
     def _intermediate(self) -> dg.IOManager:
@@ -493,7 +505,7 @@ def _values_by_partition(
         f"{name} is being materialized for {len(partitions)} partitions at once, but Comity cannot split the"
         " returned value by partition. Either return a dict that maps each partition key to a table, or"
         f" return one table and specify its partition column in the asset's {PARTITION_EXPR!r} metadata.",
-        [TermForm("partitions_not_mapped", {"asset": name})],
+        [CodedReason("partitions_not_mapped", {"asset": name})],
     )
 
 

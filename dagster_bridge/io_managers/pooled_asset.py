@@ -22,22 +22,22 @@ from comity.dagster_bridge.introspection.internals import (
     gate_of,
 )
 from comity.dagster_bridge.introspection.pooling_ops import pooling, pools
-from comity.dagster_bridge.introspection.project_io_managers import PickledValues, storing_context
+from comity.dagster_bridge.introspection.project_io_managers import PickledValueStore, storing_context
 from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
 from comity.dagster_bridge.introspection.step_facts import name_in, partitions_of
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
 from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.node.client.local_node import LocalNode
 from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import StepDeferred, StepRefused
 from comity.steps.lifecycle.permit_requests import require_wait
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.formats import as_sentence
 
 if TYPE_CHECKING:
-    from comity.steps.pooling.requester import Outcome, PoolRequest
+    from comity.steps.pooling.requester import PoolOptions, PoolResult
 
 QUESTION: Final = "comity/question"
 """Materialization metadata for a pooled asset. The ID of the pooled query."""
@@ -102,13 +102,13 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     members = sorted(set(sites))
 
     def pool() -> Any:
-        from comity.steps.pooling.requester import PoolRequest
+        from comity.steps.pooling.requester import PoolOptions
 
         with as_failures():
             try:
-                _materialize(PoolRequest(sql, members, partial, by_site), coalition, wait_max_s)
+                _materialize(PoolOptions(sql, members, partial, by_site), coalition, wait_max_s)
             except ConfigError as exc:
-                cause = TermForm("config_wrong", message=str(exc))
+                cause = CodedReason("config_wrong", message=str(exc))
                 raise StepRefused(f"Cannot run the pooled query for {name}: {exc}", [cause]) from exc
         # Without a value, Dagster does not call the IO manager.
         return dg.MaterializeResult[Any]()
@@ -125,7 +125,7 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     return asset
 
 
-def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) -> None:
+def _materialize(wish: PoolOptions, coalition: str, wait_max_s: float | None) -> None:
     """Ask as the gate's options say, and store the result as the asset of the current step."""
     context = current_step()
     if context is None or in_test():
@@ -156,12 +156,12 @@ def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) ->
         ),
         credential=options.credential,
         wait_max_s=options.wait_max_s if wait_max_s is None else wait_max_s,
-        table=(Slot(tuple(key.path), ""), manager._store()),  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        table=(AssetPartition(tuple(key.path), ""), manager._store()),  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         # An earlier attempt may have begun its work with other answers.
         run=f"{context.run_id}-{attempt}" if attempt else context.run_id,
     )
     outcome = _pooled(context, gate, wish, coalition)
-    PickledValues(context.instance).forget(storing_context(context, output.name, None))
+    PickledValueStore(context.instance).forget(storing_context(context, output.name, None))
     metadata = {
         RECORD: dg.MetadataValue.text(outcome.table_version),
         CONTENT: dg.MetadataValue.text(BOUND),
@@ -196,7 +196,7 @@ def _production_gate(context: StepExecutionContext) -> Gate:
     return gate
 
 
-def _pooled(context: StepExecutionContext, gate: Gate, wish: PoolRequest, coalition: str) -> Outcome:
+def _pooled(context: StepExecutionContext, gate: Gate, wish: PoolOptions, coalition: str) -> PoolResult:
     from comity.steps.pooling.requester import pooled, site_state_text
 
     try:

@@ -9,10 +9,10 @@ import secrets
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, salted
 from comity.steps.lifecycle.errors import ReadRefused, refusing
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.disk.sealed_files import sealed_in, sealing
 
 
@@ -23,7 +23,7 @@ class SealedValue:
     data: bytes = field(repr=False)
 
 
-def sealed_value(step: Course, value: object) -> object:
+def sealed_value(step: StepLifecycle, value: object) -> object:
     """The value to store: sealed if the step has sealed data. Raises: StepError: the node gives no key."""
     if not step.has_sealed:
         return value
@@ -33,7 +33,7 @@ def sealed_value(step: Course, value: object) -> object:
     return SealedValue(sealed.getvalue())
 
 
-def opened_value(step: Course | None, value: SealedValue) -> object:
+def opened_value(step: StepLifecycle | None, value: SealedValue) -> object:
     """The value that an earlier op has stored. Raises: StepError: another step has sealed it, or it was changed."""
     with refusing(ReadRefused, "Cannot read the output of an upstream op", None):
         file = sealed_in(Path("the op output"), value.data)
@@ -43,6 +43,6 @@ def opened_value(step: Course | None, value: SealedValue) -> object:
                 "The output of an upstream op was sealed under a different permit. Materialize the whole"
                 " asset again."
             )
-            raise ReadRefused(text, [TermForm("input_sealed", message=text)])
+            raise ReadRefused(text, [CodedReason("input_sealed", message=text)])
         # Only a process under this permit can have written these bytes.
         return pickle.loads(file.opened(key).data)  # noqa: S301

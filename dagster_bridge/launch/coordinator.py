@@ -32,7 +32,7 @@ from comity.dagster_bridge.introspection.instance import (
     tell,
     with_hold,
 )
-from comity.dagster_bridge.launch.decision import Decision, StepDecision
+from comity.dagster_bridge.launch.decision import RunDecision, StepDecision
 from comity.dagster_bridge.launch.launcher import HANDED, LAUNCH_S_MAX, GovernedRunLauncher
 from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
@@ -50,7 +50,7 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     time_text,
     words_of,
 )
-from comity.node.client import RUNS_ASKED_MAX, NodeError, RunStanding, StandingsForm, TermForm
+from comity.node.client import RUNS_ASKED_MAX, CodedReason, HeldRunStatus, NodeError, RunStatusRequest
 from comity.node.launching.ticket_tags import is_ticket_tag, ticket_in, ticket_tags
 from comity.protocol.errors import ConfigError
 
@@ -162,7 +162,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
                 self._look_at(launcher, run, standings.get(run.run_id), now)
 
     def _look_at(
-        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: RunStanding | None, now: float
+        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: HeldRunStatus | None, now: float
     ) -> None:
         since = time_of(run.tags, HELD_SINCE_TAG, now, NEVER)
         if since == NEVER:
@@ -212,7 +212,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         return ""
 
     def _end_withdrawn(
-        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: RunStanding
+        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: HeldRunStatus
     ) -> None:
         """End a run whose intent was withdrawn. If it were launched again, all members would be asked again."""
         decision = _decision(run, standing)
@@ -274,16 +274,16 @@ def _is_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> b
     return age > launcher.start_max_s
 
 
-def _standings(launcher: GovernedRunLauncher, runs: Sequence[dg.DagsterRun]) -> Mapping[str, RunStanding]:
+def _standings(launcher: GovernedRunLauncher, runs: Sequence[dg.DagsterRun]) -> Mapping[str, HeldRunStatus]:
     """The standing of each run at the node, by run id; empty if the node cannot be asked."""
     try:
-        answers = launcher.client().standings(StandingsForm([run.run_id for run in runs]))
+        answers = launcher.client().standings(RunStatusRequest([run.run_id for run in runs]))
     except (NodeError, ConfigError):
         return {}
     return {answer.run: answer for answer in answers}
 
 
-def _is_to_be_launched(run: dg.DagsterRun, standing: RunStanding, since: int, now: float) -> bool:
+def _is_to_be_launched(run: dg.DagsterRun, standing: HeldRunStatus, since: int, now: float) -> bool:
     """Whether a held run leaves the queue.
 
     A decided run leaves at once, and a `ready` run `ASK_AGAIN_S_MIN` after it last asked. A run that is unknown, or
@@ -307,11 +307,11 @@ def _is_due(run: dg.DagsterRun, since: int, now: float) -> bool:
     return now - time_of(run.tags, ASKED_AT_TAG, now, since) >= pause
 
 
-def _decision(run: dg.DagsterRun, standing: RunStanding | None) -> Decision:
+def _decision(run: dg.DagsterRun, standing: HeldRunStatus | None) -> RunDecision:
     """The decision about a held run: from the node's answer now, or from the tags that were written at the hold."""
     if standing is not None and standing.steps:
-        return Decision(
+        return RunDecision(
             "hold", tuple(StepDecision(step, answer) for step, answer in sorted(standing.steps.items()))
         )
-    cause = TermForm(run.tags.get(REASON_TAG, "undecided"), message=run.tags.get(NEEDS, ""))
-    return Decision("hold", causes=(cause,))
+    cause = CodedReason(run.tags.get(REASON_TAG, "undecided"), message=run.tags.get(NEEDS, ""))
+    return RunDecision("hold", causes=(cause,))

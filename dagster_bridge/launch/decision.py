@@ -9,9 +9,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from comity.node.client import ExplainAnswer, LaunchAnswer, StepAnswer, TermForm
+from comity.node.client import CodedReason, ExplainResponse, LaunchResponse, StepResponse
 from comity.node.client.step_schemas import StepOutcome
-from comity.protocol.serialization.name_escaping import AssetSlot
+from comity.protocol.serialization.name_escaping import AssetPartitionKey
 from comity.steps.lifecycle.permit_requests import PERMITTED, UNDECIDED
 
 if TYPE_CHECKING:
@@ -33,20 +33,20 @@ class StepDecision:
     """The node's answer about one unit of work. `foreseen`: from a dry run here, before the unit's inputs exist."""
 
     unit: str
-    answer: StepAnswer | ExplainAnswer
+    answer: StepResponse | ExplainResponse
 
     @property
     def foreseen(self) -> bool:
-        return isinstance(self.answer, ExplainAnswer)
+        return isinstance(self.answer, ExplainResponse)
 
     @property
     def intent(self) -> str:
         """The intent that was filed; empty if none was filed."""
-        return "" if isinstance(self.answer, ExplainAnswer) else self.answer.intent
+        return "" if isinstance(self.answer, ExplainResponse) else self.answer.intent
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class RunDecision:
     """The decision about a run.
 
     Attributes:
@@ -60,9 +60,9 @@ class Decision:
 
     word: RunAction
     steps: tuple[StepDecision, ...] = ()
-    slots: frozenset[AssetSlot] = frozenset()
-    waiting: frozenset[AssetSlot] = frozenset()
-    causes: tuple[TermForm, ...] = ()
+    slots: frozenset[AssetPartitionKey] = frozenset()
+    waiting: frozenset[AssetPartitionKey] = frozenset()
+    causes: tuple[CodedReason, ...] = ()
     held_already: str = ""
     facts: LaunchFacts | None = None
 
@@ -76,32 +76,32 @@ class Decision:
             return "restrict"
         return "defer" if self.word == "hold" else "refuse"
 
-    def terms(self) -> list[TermForm]:
+    def terms(self) -> list[CodedReason]:
         """The causes of the run and of all units, each once. First come those that led to the decision."""
         deciding = _DECIDING[self.word]
         steps = sorted(self.steps, key=lambda reply: reply.answer.outcome not in deciding)
         return _each_once((*self.causes, *(cause for step in steps for cause in step.answer.causes)))
 
-    def needs(self) -> list[TermForm]:
+    def needs(self) -> list[CodedReason]:
         return _each_once(
             need for step in self.steps if step.answer.outcome in UNDECIDED for need in step.answer.needs
         )
 
 
-PROCEED: Final = Decision("proceed")
+PROCEED: Final = RunDecision("proceed")
 """The decision about a run for which nobody is asked."""
 
 
-def held(code: str, message: str) -> Decision:
+def held(code: str, message: str) -> RunDecision:
     """Hold a run because nobody could be asked."""
-    return Decision("hold", causes=(TermForm(code, message=message),))
+    return RunDecision("hold", causes=(CodedReason(code, message=message),))
 
 
-def refused(code: str, message: str) -> Decision:
-    return Decision("refuse", causes=(TermForm(code, message=message),))
+def refused(code: str, message: str) -> RunDecision:
+    return RunDecision("refuse", causes=(CodedReason(code, message=message),))
 
 
-def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
+def decide(facts: LaunchFacts, answer: LaunchResponse) -> RunDecision:
     """Decide about a run from the node's answers about its units.
 
     The run waits as long as anything that can be asked for now is undecided. Refused outputs, and outputs that a dry
@@ -111,37 +111,37 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     """
     now = {unit.name: reply for unit, reply in zip(facts.now, answer.steps, strict=True)}
     later = {unit.name: reply for unit, reply in zip(facts.later, answer.later, strict=True)}
-    replies: dict[str, StepAnswer | ExplainAnswer] = {**later, **now}
+    replies: dict[str, StepResponse | ExplainResponse] = {**later, **now}
     steps = tuple(StepDecision(unit.name, replies[unit.name]) for unit in facts.units if unit.name in replies)
     if any(reply.outcome in UNDECIDED for reply in now.values()):
-        return Decision("hold", steps, held_already=answer.held_already)
+        return RunDecision("hold", steps, held_already=answer.held_already)
     everything = {slot for unit in facts.units for slot in unit.slots}
-    permitted: set[AssetSlot] = set()
-    waiting: set[AssetSlot] = set()
+    permitted: set[AssetPartitionKey] = set()
+    waiting: set[AssetPartitionKey] = set()
     for unit in facts.units:
         if unit.name in now:
             permitted |= _permitted_slots(unit, now[unit.name])
             waiting |= {
-                AssetSlot(output.asset, output.partition).without_member()
+                AssetPartitionKey(output.asset, output.partition).without_member()
                 for output in now[unit.name].left_waiting
             }
         else:
             group = permitted if unit.inside <= permitted else waiting
             group |= _foreseen_slots(unit, later.get(unit.name), permitted | waiting)
     if everything <= permitted:
-        return Decision("proceed", steps)
+        return RunDecision("proceed", steps)
     if not permitted:
-        return Decision("refuse", steps)
-    return Decision("narrow", steps, frozenset(permitted), frozenset(waiting))
+        return RunDecision("refuse", steps)
+    return RunDecision("narrow", steps, frozenset(permitted), frozenset(waiting))
 
 
-def _permitted_slots(unit: PlannedStep, answer: StepAnswer) -> frozenset[AssetSlot]:
+def _permitted_slots(unit: PlannedStep, answer: StepResponse) -> frozenset[AssetPartitionKey]:
     if answer.outcome == "ungoverned":
         return unit.slots
     if answer.outcome not in PERMITTED:
         return frozenset()
     listed = {
-        AssetSlot(output.asset, output.partition).without_member()
+        AssetPartitionKey(output.asset, output.partition).without_member()
         for output in answer.outputs
         if output.mode in PERMITTED
     }
@@ -149,15 +149,15 @@ def _permitted_slots(unit: PlannedStep, answer: StepAnswer) -> frozenset[AssetSl
 
 
 def _foreseen_slots(
-    unit: PlannedStep, answer: ExplainAnswer | None, permitted: set[AssetSlot]
-) -> frozenset[AssetSlot]:
+    unit: PlannedStep, answer: ExplainResponse | None, permitted: set[AssetPartitionKey]
+) -> frozenset[AssetPartitionKey]:
     """All outputs of a later unit if its inputs can be made and no refusal is foreseen; otherwise none."""
     is_refused = answer is not None and answer.outcome == "refuse"
     return unit.slots if unit.inside <= permitted and not is_refused else frozenset()
 
 
-def _each_once(terms: Iterable[TermForm]) -> list[TermForm]:
-    distinct: list[TermForm] = []
+def _each_once(terms: Iterable[CodedReason]) -> list[CodedReason]:
+    distinct: list[CodedReason] = []
     for term in terms:
         if term not in distinct:
             distinct.append(term)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import dagster as dg
 
 from comity.dagster_bridge.gate.failures import OUTCOME
-from comity.dagster_bridge.introspection.gate_facts import GateFacts, SeveralGatesError, gate_facts
+from comity.dagster_bridge.introspection.gate_facts import ConflictingGatesError, GateFacts, gate_facts
 from comity.dagster_bridge.introspection.instance import (
     CheckRunHealthResult,
     ConfigurableClass,
@@ -35,10 +35,10 @@ from comity.dagster_bridge.introspection.instance import (
 )
 from comity.dagster_bridge.introspection.internals import location_of
 from comity.dagster_bridge.introspection.launch_facts import LaunchFacts, assets_concerned, launch_facts
-from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY, Purposes
+from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY, PurposeResolver
 from comity.dagster_bridge.introspection.run_previews import resolve_preview, tag_run
 from comity.dagster_bridge.introspection.step_facts import configuration_of, continued_run, resumed_runs
-from comity.dagster_bridge.launch.decision import PROCEED, Decision, decide, held, refused
+from comity.dagster_bridge.launch.decision import PROCEED, RunDecision, decide, held, refused
 from comity.dagster_bridge.launch.narrowing import create_parts, parts_of
 from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
@@ -61,22 +61,22 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     words_of,
 )
 from comity.node.client import (
-    AnswerInvalidError,
-    EndedRunForm,
-    FormInvalidError,
-    LaunchForm,
+    AbandonRunRequest,
+    CodedReason,
+    InvalidRequestError,
+    InvalidResponseError,
+    LaunchRequest,
     NodeClient,
     NodeError,
     NotPermittedError,
-    RefusalForm,
-    TermForm,
+    RefusalRequest,
 )
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
 from comity.steps.node_access.launch_tickets import authority
-from comity.steps.node_access.node_location import NO_NODE, NodePlace, client_of, node_place
+from comity.steps.node_access.node_location import NO_NODE, NodeLocation, client_of, node_place
 from comity.steps.node_access.preview_selection import PREVIEW
 
 if TYPE_CHECKING:
@@ -280,7 +280,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         """
         return client_of(self.place(), ASK_TIMEOUT_S)
 
-    def place(self) -> NodePlace:
+    def place(self) -> NodeLocation:
         """The node's home or, for a worker, its access to the node.
 
         Raises:
@@ -320,7 +320,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             case _:
                 self._refuse(current, decision)
 
-    def _ask(self, run: dg.DagsterRun, workspace: Workspace | None) -> Decision:
+    def _ask(self, run: dg.DagsterRun, workspace: Workspace | None) -> RunDecision:
         described = graph_and_metadata(run, workspace)
         if described is None:
             return PROCEED
@@ -331,7 +331,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 facts = launch_facts(run, graph, self._instance, {}, ())
             else:
                 facts = launch_facts(run, graph, self._instance, gate.stores, set(gate.unseen), gate.pooled)
-        except SeveralGatesError:
+        except ConflictingGatesError:
             # Each step knows its own gate, so the steps ask.
             return PROCEED
         except (ConfigError, dg.DagsterError) as exc:
@@ -342,7 +342,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             return refused("facts_invalid", str(exc).strip().partition("\n")[0][:500])
         return PROCEED if facts is None else self._ask_for(run, gate, facts)
 
-    def _ask_for(self, run: dg.DagsterRun, gate: GateFacts | None, facts: LaunchFacts) -> Decision:
+    def _ask_for(self, run: dg.DagsterRun, gate: GateFacts | None, facts: LaunchFacts) -> RunDecision:
         try:
             governed = read_governed_assets(self.place())
         except ConfigError as exc:
@@ -362,16 +362,16 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             return refused("facts_invalid", str(exc))
         return replace(self._decided(form, facts), facts=facts)
 
-    def _decided(self, form: LaunchForm, facts: LaunchFacts) -> Decision:
+    def _decided(self, form: LaunchRequest, facts: LaunchFacts) -> RunDecision:
         try:
             answer = self.client().launch(form)
             if (len(answer.steps), len(answer.later)) != (len(form.steps), len(form.later)):
-                raise AnswerInvalidError(
+                raise InvalidResponseError(
                     "The node did not return a decision for every step. It is probably running a different"
                     " version of Comity."
                 )
             return decide(facts, answer)
-        except (NotPermittedError, FormInvalidError) as exc:
+        except (NotPermittedError, InvalidRequestError) as exc:
             return refused(exc.code, str(exc))
         except NodeError as exc:
             # The decision is unknown: the run waits, and nothing is lost. A proxy without a node behind it answers 404.
@@ -379,7 +379,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         except ConfigError as exc:
             return held("config_wrong", str(exc))
 
-    def _proceed(self, context: LaunchRunContext, run: dg.DagsterRun, decision: Decision) -> None:
+    def _proceed(self, context: LaunchRunContext, run: dg.DagsterRun, decision: RunDecision) -> None:
         tags = {LAUNCH_TAG: HANDED} | end_hold_tags(run.tags) | retry_tags(self._instance, run)
         if REASON_TAG in run.tags or OUTCOME in run.tags:
             # They are from a hold that is over, or Dagster copied them from the run that this one repeats.
@@ -402,9 +402,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         ones.
         """
         with contextlib.suppress(NodeError, ConfigError):
-            self.client().end_run(EndedRunForm(run_id))
+            self.client().end_run(AbandonRunRequest(run_id))
 
-    def _hold(self, run: dg.DagsterRun, decision: Decision) -> None:
+    def _hold(self, run: dg.DagsterRun, decision: RunDecision) -> None:
         if not self._can_hold_runs():
             self._end(
                 run, decision, f"{words_of(decision)} Launch the run again once these requirements are met."
@@ -423,14 +423,14 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self._instance.add_run_tags(run.run_id, hold_tags(decision, since) | {ASKED_AT_TAG: time_text(now)})
         enqueue_again(self._instance, run)
 
-    def _cancel_as_duplicate(self, run: dg.DagsterRun, decision: Decision, other: dg.DagsterRun) -> None:
+    def _cancel_as_duplicate(self, run: dg.DagsterRun, decision: RunDecision, other: dg.DagsterRun) -> None:
         """End a run that nobody started by hand, because another held run already waits for the same."""
         reason = (
             f"Run {other.run_id} is already on hold for the same assets and will materialize them, so this"
             " run was canceled."
         )
         message = f"Comity: {reason}"
-        cause = TermForm("equal_run", {"run": other.run_id}, message=reason)
+        cause = CodedReason("equal_run", {"run": other.run_id}, message=reason)
         self._instance.add_run_tags(
             run.run_id, end_hold_tags(run.tags) | equal_run_tags(other.run_id, message)
         )
@@ -439,22 +439,24 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         tell(self._instance, run, message, metadata | link, type(self))
         self._instance.report_run_canceled(run, message)
 
-    def _refuse(self, run: dg.DagsterRun, decision: Decision) -> None:
+    def _refuse(self, run: dg.DagsterRun, decision: RunDecision) -> None:
         if not any(step.intent for step in decision.steps):
             # `comity why` knows the causes only from here.
             assets = decision.facts.made if decision.facts is not None else ()
             codes = [term.code for term in decision.terms()]
             with contextlib.suppress(NodeError, ConfigError):
-                self.client().refused(RefusalForm(run.run_id, "", sorted(assets), words_of(decision), codes))
+                self.client().refused(
+                    RefusalRequest(run.run_id, "", sorted(assets), words_of(decision), codes)
+                )
         self._end(run, decision, words_of(decision))
 
-    def _end(self, run: dg.DagsterRun, decision: Decision, message: str) -> None:
+    def _end(self, run: dg.DagsterRun, decision: RunDecision, message: str) -> None:
         self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags) | decided_tags(decision))
         self._tell(run, decision)
         fail(self._instance, run, message)
 
     def _narrow(
-        self, run: dg.DagsterRun, workspace: Workspace, decision: Decision, facts: LaunchFacts
+        self, run: dg.DagsterRun, workspace: Workspace, decision: RunDecision, facts: LaunchFacts
     ) -> None:
         """End a run, and launch the permitted part of it in runs that are linked to it.
 
@@ -485,7 +487,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             run, f"{words_of(decision)} {_name_new_runs(created[: len(parts)], created[len(parts) :])}"
         )
 
-    def _tell(self, run: dg.DagsterRun, decision: Decision, more: Mapping[str, Any] | None = None) -> None:
+    def _tell(self, run: dg.DagsterRun, decision: RunDecision, more: Mapping[str, Any] | None = None) -> None:
         tell(self._instance, run, words_of(decision), table_of(decision) | dict(more or {}), type(self))
 
 
@@ -500,11 +502,11 @@ def _name_new_runs(permitted: list[str], waiting: list[str]) -> str:
 
 def _form_of(
     instance: dg.DagsterInstance, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts, *, holds: bool
-) -> LaunchForm:
+) -> LaunchRequest:
     preview = resolve_preview(run, gate.credential if gate.credential.startswith(PREVIEW) else "")
     credential, ticket = authority(preview or gate.credential, ticket_in(run.tags))
-    purposes = Purposes(gate.purpose, gate.purposes)
-    return LaunchForm(
+    purposes = PurposeResolver(gate.purpose, gate.purposes)
+    return LaunchRequest(
         orchestrator="dagster",
         run=run.run_id,
         job=run.job_name,

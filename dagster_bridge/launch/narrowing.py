@@ -26,7 +26,7 @@ from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
 from comity.dagster_bridge.introspection.step_facts import CONTINUES_TAG, continued_run
 from comity.node.client import continuation_of
 from comity.node.launching.ticket_tags import is_ticket_tag
-from comity.protocol.serialization.name_escaping import AssetSlot
+from comity.protocol.serialization.name_escaping import AssetPartitionKey
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.introspection.instance import Workspace
@@ -38,7 +38,7 @@ _SYSTEM_PREFIX: Final = ".dagster/"
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class RunPart:
     """The assets that one new run makes, and its range of partitions if the assets have partitions.
 
     For a single partition, `first` and `last` are equal.
@@ -49,7 +49,7 @@ class Part:
     last: str = ""
 
 
-def parts_of(facts: LaunchFacts, slots: frozenset[AssetSlot]) -> tuple[Part, ...]:
+def parts_of(facts: LaunchFacts, slots: frozenset[AssetPartitionKey]) -> tuple[RunPart, ...]:
     """Split slots into parts, each of which can be one run.
 
     Assets that Dagster makes only together stay together or are left out. Consecutive partitions with the same assets
@@ -68,14 +68,14 @@ def parts_of(facts: LaunchFacts, slots: frozenset[AssetSlot]) -> tuple[Part, ...
 
 def _ranges(
     selections: Iterable[tuple[str, frozenset[dg.AssetKey]]], *, has_dimensions: bool
-) -> Iterator[Part]:
+) -> Iterator[RunPart]:
     for keys, group in groupby(selections, key=lambda selection: selection[1]):
         partitions = [partition for partition, _ in group]
         if keys:
             ends = (
                 _multidimensional_ranges(partitions) if has_dimensions else [(partitions[0], partitions[-1])]
             )
-            yield from (Part(keys, first, last) for first, last in ends)
+            yield from (RunPart(keys, first, last) for first, last in ends)
 
 
 def _multidimensional_ranges(partitions: Iterable[str]) -> list[tuple[str, str]]:
@@ -97,7 +97,7 @@ def first_of(run: dg.DagsterRun) -> str:
 
 
 def create_parts(
-    instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, parts: Iterable[Part]
+    instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, parts: Iterable[RunPart]
 ) -> list[str]:
     """Create the runs that replace a run, or find the ones that were created before. They are not submitted yet.
 
@@ -122,7 +122,7 @@ def create_parts(
     return created
 
 
-def _tags(run: dg.DagsterRun, part: Part, graph: AssetGraph) -> dict[str, Any]:
+def _tags(run: dg.DagsterRun, part: RunPart, graph: AssetGraph) -> dict[str, Any]:
     """The tags of a replacing run: those of the run before it, without Comity's tags about that run."""
     kept = {
         key: value

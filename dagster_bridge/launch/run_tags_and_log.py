@@ -14,8 +14,8 @@ from typing import Any, Final, TypeAlias
 import dagster as dg
 
 from comity.dagster_bridge.gate.failures import CAUSES, INTENT, NEEDS, OUTCOME, VOTES, Metadata, term_values
-from comity.dagster_bridge.launch.decision import Decision, StepDecision
-from comity.node.client import ExplainAnswer, StepAnswer
+from comity.dagster_bridge.launch.decision import RunDecision, StepDecision
+from comity.node.client import ExplainResponse, StepResponse
 from comity.steps.lifecycle.permit_requests import UNDECIDED
 
 HOLD_TAG: Final = "comity/hold"
@@ -75,7 +75,7 @@ def time_of(tags: Mapping[str, str], tag: str, now: float, otherwise: int) -> in
     return seconds if 0 <= seconds <= now + CLOCKS_DIFFER_S else otherwise
 
 
-def hold_tags(decision: Decision, since: int) -> dict[str, str]:
+def hold_tags(decision: RunDecision, since: int) -> dict[str, str]:
     """Tags of a run that waits. `since`: seconds since 1970."""
     needs = [*_declined(decision), *(term.in_words() for term in decision.needs())]
     causes = decision.terms()
@@ -90,13 +90,13 @@ def hold_tags(decision: Decision, since: int) -> dict[str, str]:
     }
 
 
-def _declined(decision: Decision) -> list[str]:
+def _declined(decision: RunDecision) -> list[str]:
     """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
     sentences = [
         f"{cause.in_words().removesuffix('.')} (change the request, or withdraw it with `comity intent"
         f" withdraw {step.intent}`)"
         for step in decision.steps
-        if isinstance(step.answer, StepAnswer) and _waits(step)
+        if isinstance(step.answer, StepResponse) and _waits(step)
         for cause in step.answer.declined
     ]
     return list(dict.fromkeys(sentences))
@@ -123,7 +123,7 @@ def runs_named(runs: Sequence[str]) -> str:
     return ", ".join([*runs[:RUNS_NAMED_MAX], *more])
 
 
-def decided_tags(decision: Decision) -> dict[str, str]:
+def decided_tags(decision: RunDecision) -> dict[str, str]:
     """Tags of a run whose decision is known."""
     tags: dict[str, str] = {OUTCOME: decision.outcome}
     causes = decision.terms()
@@ -132,7 +132,7 @@ def decided_tags(decision: Decision) -> dict[str, str]:
     return tags
 
 
-def words_of(decision: Decision) -> str:
+def words_of(decision: RunDecision) -> str:
     """The decision about a run, in one sentence."""
     causes = "; ".join(term.in_words().removesuffix(".") for term in decision.terms()[:8])
     needs = "; ".join(term.in_words().removesuffix(".") for term in decision.needs()[:8])
@@ -148,7 +148,7 @@ def words_of(decision: Decision) -> str:
             return f"Comity: The run was refused: {causes}."
 
 
-def table_of(decision: Decision) -> Metadata:
+def table_of(decision: RunDecision) -> Metadata:
     """Everything about a decision: votes, ways and causes as tables for people, and the terms as JSON for programs."""
     metadata: Metadata = {
         OUTCOME: dg.MetadataValue.text(decision.outcome),
@@ -168,7 +168,7 @@ def table_of(decision: Decision) -> Metadata:
 
 def _votes(replies: Iterable[StepDecision]) -> Iterable[_Row]:
     for reply in replies:
-        if not isinstance(reply.answer, ExplainAnswer):
+        if not isinstance(reply.answer, ExplainResponse):
             yield from ((reply.unit, member, vote) for member, vote in sorted(reply.answer.votes.items()))
 
 
@@ -182,7 +182,7 @@ def _ways(replies: Iterable[StepDecision]) -> Iterable[_Row]:
             yield reply.unit, way.way, "yes" if way.chosen else "", way.outcome, because
 
 
-def _causes(decision: Decision) -> Iterable[_Row]:
+def _causes(decision: RunDecision) -> Iterable[_Row]:
     for term in decision.causes:
         yield "", decision.outcome, term.code, term.rule, term.in_words()
     for reply in decision.steps:

@@ -22,13 +22,13 @@ from comity.dagster_bridge.introspection.column_facts import COLUMN_SCHEMA
 from comity.dagster_bridge.introspection.partitionings import build_partitions
 from comity.dagster_bridge.introspection.partner_mappings import PARTITIONING, TRUNCATED, UNKNOWN
 from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadForm
+from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadRequest
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, AssetSlot, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, parts_of
 from comity.steps.evidence.measurement import CELLS
 from comity.steps.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
-from comity.steps.node_access.node_location import NodePlace, client_of, is_local, node_place
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.node_location import NodeLocation, client_of, is_local, node_place
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.storage.disk.file_names import slot_of_file
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange
@@ -51,7 +51,7 @@ _NO_DIGEST: Final = "0" * 64
 
 T = TypeVar("T")
 
-_Published: TypeAlias = Mapping[AssetSlot, tuple[Exchange, str]]
+_PublishedCopies: TypeAlias = Mapping[AssetPartitionKey, tuple[Exchange, str]]
 """By asset and partition, the location of a copy and its name there."""
 
 log = logging.getLogger("comity.dagster_bridge")
@@ -105,7 +105,7 @@ def partner_assets(
     client, place = client_and_place(home, client)
     if client.is_worker:
         # It has no home with the last answer. A node that restarts must not end a run whose definitions are loaded.
-        client = PatientClient(client, WORKER_WAIT_S)
+        client = RetryingClient(client, WORKER_WAIT_S)
     # A wrong group name is the caller's error. It is raised before any partner's asset is looked at.
     dg.AssetSpec("named", group_name=group_name)
     published = _list_if_reachable(shared, place) if shared is not None else None
@@ -126,7 +126,7 @@ def partner_assets(
 
 
 def _fetch_or_load_cached(
-    client: NodeClient, place: NodePlace | None, published: _Published | None
+    client: NodeClient, place: NodeLocation | None, published: _PublishedCopies | None
 ) -> list[PartnerAsset]:
     try:
         assets = _known_to_node(client, place, published)
@@ -140,7 +140,7 @@ def _fetch_or_load_cached(
     return assets
 
 
-def _list_if_reachable(shared: SharedLocations, place: NodePlace | None) -> _Published | None:
+def _list_if_reachable(shared: SharedLocations, place: NodeLocation | None) -> _PublishedCopies | None:
     """List the exchange, or return None during an outage, so that the node's own listing is used instead."""
     try:
         published = _published(shared, place)
@@ -166,7 +166,7 @@ def _called_by_notebook() -> bool:
 
 
 def newest_of_partners(
-    client: NodeClient, home: NodePlace | None, exchange: SharedLocations | None = None
+    client: NodeClient, home: NodeLocation | None, exchange: SharedLocations | None = None
 ) -> list[PartnerAsset]:
     """The newest version of each partition of partners' assets, as the node knows them now.
 
@@ -183,14 +183,14 @@ def newest_of_partners(
 
 def client_and_place(
     home: Path | str | None, client: NodeClient | None
-) -> tuple[NodeClient, NodePlace | None]:
+) -> tuple[NodeClient, NodeLocation | None]:
     """The client to ask, and its node's place if that is known. Raises `ConfigError` if no node is named."""
     place = node_place(home)
     return client_of(place) if client is None else client, place
 
 
 def _known_to_node(
-    client: NodeClient, home: NodePlace | None, published: _Published | None
+    client: NodeClient, home: NodeLocation | None, published: _PublishedCopies | None
 ) -> list[PartnerAsset]:
     """The partner assets that the node knows, after it was shown the published assets that were new to it."""
     assets = client.partner_assets(out_of_date=True, complete=True)
@@ -199,12 +199,13 @@ def _known_to_node(
     return assets
 
 
-def _published_or_outdated(assets: Iterable[PartnerAsset], published: _Published) -> list[PartnerAsset]:
+def _published_or_outdated(assets: Iterable[PartnerAsset], published: _PublishedCopies) -> list[PartnerAsset]:
     """Select the published and shared versions, and unreadable ones, whose copies may have been deleted."""
     rows = list(assets)
     names = {slot.asset for slot in published}
     truncated = {
-        slot.asset for slot in published.keys() - {AssetSlot(row.asset, row.partition) for row in rows}
+        slot.asset
+        for slot in published.keys() - {AssetPartitionKey(row.asset, row.partition) for row in rows}
     }
     return [
         replace(
@@ -221,23 +222,23 @@ def _published_or_outdated(assets: Iterable[PartnerAsset], published: _Published
     ]
 
 
-def _published(shared: SharedLocations, home: NodePlace | None = None) -> _Published:
+def _published(shared: SharedLocations, home: NodeLocation | None = None) -> _PublishedCopies:
     """The asset partitions that have a sidecar in a location, with the location and the name there.
 
     Names are not trusted. In a location that only one partner shares, only this partner's assets count.
 
     If a store cannot be listed, its last listing in `home` is used. Without that listing, `FileError` is raised.
     """
-    copies: dict[AssetSlot, tuple[Exchange, str]] = {}
+    copies: dict[AssetPartitionKey, tuple[Exchange, str]] = {}
     for member, exchange in shared.locations.items():
         for name in _names_in(exchange, home):
             slot = slot_of_file(PurePosixPath(name), FORMATS)
             if slot is not None and len(slot[0]) > 1 and member in (EVERYBODY, slot[0][0]):
-                copies[AssetSlot("/".join(slot[0]), slot[1])] = exchange, name
+                copies[AssetPartitionKey("/".join(slot[0]), slot[1])] = exchange, name
     return copies
 
 
-def _names_in(exchange: Exchange, home: NodePlace | None) -> Iterable[str]:
+def _names_in(exchange: Exchange, home: NodeLocation | None) -> Iterable[str]:
     kept = _read_cache(home, LISTING_FILE, dict[str, list[str]]) or {}
     try:
         names = list(exchange.names())
@@ -253,8 +254,8 @@ def _names_in(exchange: Exchange, home: NodePlace | None) -> Iterable[str]:
 
 def _submit_new_sidecars(
     client: NodeClient,
-    home: NodePlace | None,
-    published: _Published,
+    home: NodeLocation | None,
+    published: _PublishedCopies,
     known: Iterable[PartnerAsset],
 ) -> bool:
     """Show the node the sidecars of published slots that it does not know. Returns whether there were any.
@@ -275,11 +276,11 @@ def _submit_new_sidecars(
         )
     for asset, partition in unknown[:SHOWN_MAX]:
         try:
-            exchange, name = published[AssetSlot(asset, partition)]
+            exchange, name = published[AssetPartitionKey(asset, partition)]
             sidecar = exchange.sidecar(name)
             if sidecar is not None:
                 encoded = base64.b64encode(sidecar).decode("ascii")
-                client.read(ReadForm("", asset, _NO_DIGEST, 0, partition, sidecar=encoded))
+                client.read(ReadRequest("", asset, _NO_DIGEST, 0, partition, sidecar=encoded))
         except NodeUnreachableError:
             raise
         except (NodeError, FileError) as exc:
@@ -287,7 +288,7 @@ def _submit_new_sidecars(
     return bool(unknown)
 
 
-def _own_member(home: NodePlace | None) -> str:
+def _own_member(home: NodeLocation | None) -> str:
     try:
         governed = read_governed_assets(home)
     except ConfigError:
@@ -399,7 +400,7 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
     )
 
 
-def _read_cache(home: NodePlace | None, name: str, kind: type[T]) -> T | None:
+def _read_cache(home: NodeLocation | None, name: str, kind: type[T]) -> T | None:
     if not isinstance(home, Path):
         return None
     try:
@@ -409,7 +410,7 @@ def _read_cache(home: NodePlace | None, name: str, kind: type[T]) -> T | None:
         return None
 
 
-def _write_cache(home: NodePlace | None, name: str, value: object) -> None:
+def _write_cache(home: NodeLocation | None, name: str, value: object) -> None:
     """Keep an answer if possible. It is no error if this user may not write to the home."""
     if not isinstance(home, Path):
         return

@@ -44,7 +44,7 @@ _NAMED_MAX: Final = 8
 _DIGITS: Final = 8
 """Digits of a digest in the cursor, which has one for each partition."""
 
-_Versions = dict[str, str]
+_SeenVersions = dict[str, str]
 """The beginning of a digest of the versions that were seen, by partition."""
 
 
@@ -236,13 +236,13 @@ def _request(partition: str, versions: Sequence[str], before: str, digest: str) 
     )
 
 
-def _cursor(seen: _Versions) -> str:
+def _cursor(seen: _SeenVersions) -> str:
     """The versions that a look has seen, in 7 to 11 characters for each partition."""
     data = msgspec.json.encode((list(seen), "".join(seen.values())))
     return base64.b85encode(zlib.compress(data)).decode()
 
 
-def _met(cursor: str | None) -> _Versions:
+def _met(cursor: str | None) -> _SeenVersions:
     """The versions that the last look has seen; empty if the cursor is invalid, for example if it was set by hand."""
     try:
         if not cursor or cursor.startswith("{"):

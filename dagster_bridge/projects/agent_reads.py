@@ -10,7 +10,7 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.gate.gate import options_of
-from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
+from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, kept_by, place_of
 from comity.dagster_bridge.introspection.asset_facts import asset_name
 from comity.dagster_bridge.introspection.instance import project_instance
 from comity.dagster_bridge.introspection.internals import variables_in
@@ -21,10 +21,10 @@ from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import definitions_in
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.serialization.name_escaping import asset_spelled
-from comity.steps.agent_queries.sources import WantedPartition, table_in
+from comity.steps.agent_queries.sources import PartitionLookup, table_in
 from comity.steps.engines.reading import is_of_rows, loaded_as
 from comity.steps.engines.table import Table
-from comity.steps.project_stores.stored_content import UNREAD, DataPlace, loaded_content
+from comity.steps.project_stores.stored_content import UNREAD, DataLocation, loaded_content
 from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.data_frames import AS_STORED
@@ -43,7 +43,7 @@ class ProjectSource:
         keys = self._graph.get_all_asset_keys()
         self._keys = {asset_spelled(asset_name(key, self._graph.get(key).metadata)): key for key in keys}
         options = options_of(definitions)
-        self._places = options.data if options is not None else dict[str, DataPlace]()
+        self._places = options.data if options is not None else dict[str, DataLocation]()
         self._open = contextlib.ExitStack()
         self._loader: Any = None
         self._first: dict[dg.AssetKey, tuple[dg.IOManager, dg.InputContext]] = {}
@@ -53,7 +53,7 @@ class ProjectSource:
         self._loader, self._first = None, {}
         self._open.close()
 
-    def read(self, wanted: WantedPartition) -> object | None:
+    def read(self, wanted: PartitionLookup) -> object | None:
         key = self._keys.get(wanted.table.path if wanted.table.is_own else wanted.table.asset)
         if key is None:
             return None
@@ -90,13 +90,13 @@ def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
     """An input if the node admits its content, and else None."""
 
     def kept() -> tuple[MeasuredVersion, object]:
-        if isinstance(manager, BindsContent):
+        if isinstance(manager, VerifyingIOManager):
             return manager.kept(context), UNREAD
         return kept_by(manager, context)
 
     metadata = context.definition_metadata or {}
     metadata[_FIRST].setdefault(context.asset_key, (manager, context))
-    wanted: WantedPartition = metadata[_WANTED]
+    wanted: PartitionLookup = metadata[_WANTED]
     lake = lake_of(manager, context, wanted.partition)
     if lake is not None and wanted.admits(lake.content()):
         table = lake.table()
@@ -111,7 +111,7 @@ def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
     return value if kept()[0] == content else None
 
 
-def _read_declared(place: DataPlace, wanted: WantedPartition) -> object | None:
+def _read_declared(place: DataLocation, wanted: PartitionLookup) -> object | None:
     """The table in the place that an asset declares: a file, or a function that returns a table or a file."""
     data = (place(wanted.partition) if wanted.partition else place()) if callable(place) else place
     if not isinstance(data, str | Path):

@@ -13,11 +13,11 @@ from comity.dagster_bridge.introspection.asset_facts import belongs_in, subject_
 from comity.dagster_bridge.introspection.resources import with_resource
 from comity.dagster_bridge.introspection.return_types import origins_in
 from comity.node.client import PermittedOutput
-from comity.steps.engines.connections import PartitionFilter, Target, opened
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.reading import is_of_rows
-from comity.steps.engines.step_written_tables import TableBefore, look_after
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
 from comity.steps.engines.table import Table
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
@@ -31,7 +31,7 @@ class DeclaredTable:
     table: Table
 
     @contextlib.contextmanager
-    def opened(self, partition: str = "") -> Generator[tuple[Target, PartitionFilter]]:
+    def opened(self, partition: str = "") -> Generator[tuple[ConnectedTable, PartitionFilter]]:
         """Connect to the table. Yields it, and the rows of one partition."""
         with opened(with_resource(self.table, self.definitions), "/".join(self.node.key.path)) as target:
             yield target, belongs_in(self.node, partition, self.table.partition_column)
@@ -63,6 +63,6 @@ class DeclaredTable:
         with self.opened(partition) as (target, belongs):
             others = (key.path[-1] for key in self.definitions.resolve_asset_graph().get_all_asset_keys())
             contents = look_after(
-                target, permitted, {partition: belongs}, subject, TableBefore(has_rows=False), others
+                target, permitted, {partition: belongs}, subject, TableStateBeforeStep(has_rows=False), others
             )
             return contents[partition]

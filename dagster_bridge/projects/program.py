@@ -42,8 +42,8 @@ from comity.dagster_bridge.projects.loading import (
     loaded,
 )
 from comity.dagster_bridge.projects.selection import (
-    Part,
     ProjectError,
+    SelectedJob,
     add_partition,
     configuration_lacking,
     part_of,
@@ -195,7 +195,7 @@ def run_once(
 
 def _part_to_run(
     definitions: dg.Definitions, job: str, select: str, partition: str, instance: dg.DagsterInstance
-) -> Part:
+) -> SelectedJob:
     """The job, or else the selected assets. Raises `ProjectError` if they do not exist or cannot run."""
     if not job:
         return part_of(definitions, select, partition, instance)
@@ -210,7 +210,7 @@ def _part_to_run(
         why = configuration_lacking(whole)
     if why:
         raise ProjectError(f"Cannot run --once {job}: {why}")
-    return Part(whole)
+    return SelectedJob(whole)
 
 
 def _outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:

@@ -30,14 +30,16 @@ class ProjectError(ConfigError):
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class SelectedJob:
     """The job of one run. `left_out` has the reason for each selected asset or check that it cannot make."""
 
     job: dg.JobDefinition
     left_out: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
-def part_of(definitions: dg.Definitions, select: str, partition: str, instance: dg.DagsterInstance) -> Part:
+def part_of(
+    definitions: dg.Definitions, select: str, partition: str, instance: dg.DagsterInstance
+) -> SelectedJob:
     """The part of a project that a selection names, without what needs a configuration or another partition.
 
     Args:
@@ -83,7 +85,7 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
     named |= {
         f"check {check.name} on {check.asset_key.to_user_string()}": why for check, why in checks.items()
     }
-    return Part(whole.get_subset(asset_selection=rest, asset_check_selection=kept), named)
+    return SelectedJob(whole.get_subset(asset_selection=rest, asset_check_selection=kept), named)
 
 
 def _functions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefinition]:

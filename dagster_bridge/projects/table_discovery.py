@@ -34,7 +34,7 @@ from comity.dagster_bridge.introspection.export_detection import (
 )
 from comity.dagster_bridge.introspection.internals import assets_defs_of, function_of
 from comity.dagster_bridge.introspection.return_types import syntax_of
-from comity.node.client.export_detection import MadeTable
+from comity.node.client.export_detection import ProjectAsset
 from comity.node.sql_tracing.selected_columns import find_selected_columns
 from comity.steps.project_stores.enforceable import NO_ROWS
 
@@ -53,9 +53,9 @@ _NOT_COLUMNS: Final = re.compile(
 """Comments in the SQL of a dbt model, and calls that name other things than columns."""
 
 
-def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None = None) -> list[MadeTable]:
+def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None = None) -> list[ProjectAsset]:
     """The tables that a project makes, sorted by name. `instance` knows the columns of earlier versions."""
-    graph, tables = definitions.resolve_asset_graph(), dict[str, MadeTable]()
+    graph, tables = definitions.resolve_asset_graph(), dict[str, ProjectAsset]()
     shared: Mapping[str, Any] = definitions.resources or {}
     for assets in assets_defs_of(definitions):
         code = _texts_of(assets)
@@ -66,7 +66,7 @@ def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None =
             declared, complete = _declared_columns(assets, output, node.metadata)
             written = code[0] if len(assets.keys_by_output_name) == 1 else []
             columns = (declared if complete else []) or written or _last_columns(instance, key)
-            tables[path] = MadeTable(
+            tables[path] = ProjectAsset(
                 path,
                 node.group_name or "",
                 columns,
@@ -84,7 +84,7 @@ def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None =
     return [tables[path] for path in sorted(tables)]
 
 
-def trace_columns(definitions: dg.Definitions, tables: Sequence[MadeTable]) -> list[MadeTable]:
+def trace_columns(definitions: dg.Definitions, tables: Sequence[ProjectAsset]) -> list[ProjectAsset]:
     """Add the columns that SQL selects, and their sources. This parses every dbt model, so `init` skips it."""
     graph, by_name = definitions.resolve_asset_graph(), {table.asset: table for table in tables}
     by_model: dict[str, Sequence[str]] = {}

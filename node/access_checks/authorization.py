@@ -10,9 +10,16 @@ from dataclasses import replace
 from typing import Final, Generic, TypeVar, final
 
 from comity.node.access_checks import condition_table
-from comity.node.access_checks.request import HeldPermit, Remedy, Request, U_co, UnmetCondition, Use
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import TermForm
+from comity.node.access_checks.request import (
+    AccessKind,
+    AccessRequest,
+    CoalitionPermit,
+    Remedy,
+    U_co,
+    UnmetCondition,
+)
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.worker_thread import running_call
 from comity.node.derived_state.permit_use import unused_permit
@@ -21,23 +28,23 @@ from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.serialization.verified import VerifiedRecord
 
-U = TypeVar("U", bound=Use)
+U = TypeVar("U", bound=AccessKind)
 _NOT_ARRIVED: Final = ("lineage_missing", "start_missing", "epoch_unknown")
 
 
 @final
-class _Seal:
+class _ConstructorToken:
     """No other module has one."""
 
 
-_SEAL: Final = _Seal()
+_SEAL: Final = _ConstructorToken()
 
 
 @final
-class Cleared(Generic[U_co]):
+class AccessGrant(Generic[U_co]):
     """These versions, for this use and this receiver, now. It holds for one call of the worker."""
 
-    def __init__(self, request: Request[U_co], seal: _Seal) -> None:
+    def __init__(self, request: AccessRequest[U_co], seal: _ConstructorToken) -> None:
         if seal is not _SEAL:
             raise LocalProtocolError(
                 "a clearance can be created only by `clear`, the function that checks whether an operation"
@@ -46,7 +53,7 @@ class Cleared(Generic[U_co]):
         self._request, self._call = request, running_call()
 
     @property
-    def request(self) -> Request[U_co]:
+    def request(self) -> AccessRequest[U_co]:
         if self._call is not running_call():
             raise LocalProtocolError(
                 "a clearance was used outside the call that created it; the permission check must be"
@@ -55,7 +62,7 @@ class Cleared(Generic[U_co]):
         return self._request
 
 
-class NotCleared(Refused):
+class AccessDeniedError(RequestRefusedError):
     """The refusal for the first unmet condition. `unmet` has all of them."""
 
     def __init__(self, unmet: Sequence[UnmetCondition]) -> None:
@@ -64,7 +71,7 @@ class NotCleared(Refused):
         self.unmet = unmet
 
 
-def unmet_by(request: Request[Use]) -> Iterator[UnmetCondition]:
+def unmet_by(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The conditions that a request does not meet, in the order of the table.
 
     Raises:
@@ -75,30 +82,31 @@ def unmet_by(request: Request[Use]) -> Iterator[UnmetCondition]:
             yield from (replace(unmet, remedy=row.remedy) for unmet in row.condition(request))
 
 
-def clear(request: Request[U]) -> Cleared[U]:
+def clear(request: AccessRequest[U]) -> AccessGrant[U]:
     """Raises: NotCleared: a condition is not met. Refused: as `unmet_by`."""
     if unmet := list(unmet_by(request)):
-        raise NotCleared(unmet)
-    return Cleared(request, _SEAL)
+        raise AccessDeniedError(unmet)
+    return AccessGrant(request, _SEAL)
 
 
-def why_not_read(core: CoalitionCore, version: VersionRecord) -> list[TermForm]:
+def why_not_read(core: CoalitionCore, version: VersionRecord) -> list[CodedReason]:
     """The causes for which no step may read a version, for people. A record that has not arrived yet is no cause."""
     try:
-        causes = [unmet.cause for unmet in unmet_by(Request("read", core, [(core, version)]))]
-    except Refused:
+        causes = [unmet.cause for unmet in unmet_by(AccessRequest("read", core, [(core, version)]))]
+    except RequestRefusedError:
         return []
     return [cause for cause in causes if cause.code not in _NOT_ARRIVED]
 
 
 def may_roll_back_to(core: CoalitionCore, earlier: VersionRecord) -> bool:
-    return not any(unmet_by(Request("rollback", core, [(core, earlier)])))
+    return not any(unmet_by(AccessRequest("rollback", core, [(core, earlier)])))
 
 
-def needs_new_decision(held: HeldPermit) -> bool:
+def needs_new_decision(held: CoalitionPermit) -> bool:
     """Whether no work can begin under a permit any more, so that the members have to be asked again."""
     return any(
-        unmet.remedy is Remedy.NEW_DECISION for unmet in unmet_by(Request("start", held.core, permits=[held]))
+        unmet.remedy is Remedy.NEW_DECISION
+        for unmet in unmet_by(AccessRequest("start", held.core, permits=[held]))
     )
 
 
@@ -108,7 +116,7 @@ def why_not_begun(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[st
     if permit is None:
         return set()
     try:
-        unmet = list(unmet_by(Request("start", core, permits=[HeldPermit(core, intent, permit)])))
-    except Refused:
+        unmet = list(unmet_by(AccessRequest("start", core, permits=[CoalitionPermit(core, intent, permit)])))
+    except RequestRefusedError:
         return set()
     return {condition.cause.code for condition in unmet if condition.remedy is Remedy.NEW_DECISION}

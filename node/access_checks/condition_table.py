@@ -26,120 +26,123 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias, get_args
 
 from comity.node.access_checks import permit_conditions, receiver_conditions, version_conditions
-from comity.node.access_checks.request import Remedy, Request, UnmetCondition, Use
+from comity.node.access_checks.request import AccessKind, AccessRequest, Remedy, UnmetCondition
 
-Exempt: TypeAlias = Mapping[Use, str]
+Exemptions: TypeAlias = Mapping[AccessKind, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    condition: Callable[[Request[Use]], Iterable[UnmetCondition]]
+class ConditionRow:
+    condition: Callable[[AccessRequest[AccessKind]], Iterable[UnmetCondition]]
     remedy: Remedy
-    exempt: Exempt
+    exempt: Exemptions
 
 
-def _because(reason: str, *uses: Use) -> Exempt:
+def _because(reason: str, *uses: AccessKind) -> Exemptions:
     return dict.fromkeys(uses, reason)
 
 
-def _all_but(*uses: Use) -> tuple[Use, ...]:
-    return tuple(use for use in get_args(Use) if use not in uses)
+def _all_but(*uses: AccessKind) -> tuple[AccessKind, ...]:
+    return tuple(use for use in get_args(AccessKind) if use not in uses)
 
 
 _NO_VERSION: Final = _because(
     "It names no version. Inputs count against its permit.", "values", "start", "finish"
 )
-_NO_RESULT: Final[Exempt] = {
+_NO_RESULT: Final[Exemptions] = {
     **_because("Nothing reaches a partner.", *_all_but("copy", "partner_key", "fetch", "look")),
     "voucher": "It gives no data. The members check the owners' agreement to the crossing themselves.",
 }
-_NO_RECEIVER: Final[Exempt] = {**_NO_RESULT, "look": "The officer looks at a result that may not leave yet."}
-_NO_PERMIT: Final[Exempt] = {
+_NO_RECEIVER: Final[Exemptions] = {
+    **_NO_RESULT,
+    "look": "The officer looks at a result that may not leave yet.",
+}
+_NO_PERMIT: Final[Exemptions] = {
     **_because("It needs no permit.", "check", "look", "voucher", "rollback"),
     "read": "The reader has the bytes, or asks for their key. Its start and its record need the permit.",
     "copy": "The work is finished. The end of its permit stops no copy.",
 }
 _NO_SHARE: Final = _because("The node sends no file of a share.", *_all_but("fetch"))
-_BEGUN: Final[Exempt] = {**_NO_PERMIT, "finish": "Work that has begun under a permit may end under it."}
+_BEGUN: Final[Exemptions] = {**_NO_PERMIT, "finish": "Work that has begun under a permit may end under it."}
 
 # fmt: off
 TABLE: Final = (
     # The node
-    Row(version_conditions.node_may_sign, Remedy.OPERATOR, {
+    ConditionRow(version_conditions.node_may_sign, Remedy.OPERATOR, {
         "read": "Nothing is signed.",
         "check": "Its read signs nothing. Its key and its result fail when they are signed.",
     }),
-    Row(version_conditions.coalitions_are_open, Remedy.OPERATOR, _because(
+    ConditionRow(version_conditions.coalitions_are_open, Remedy.OPERATOR, _because(
         "It names no version. The API holds back all requests about its intent.", "values", "start", "finish",
     )),
-    Row(receiver_conditions.receiver_is_member, Remedy.OPERATOR, _NO_RECEIVER),
-    Row(receiver_conditions.asset_is_shared, Remedy.OPERATOR, _NO_SHARE),
-    Row(receiver_conditions.share_is_confirmed, Remedy.OPERATOR, _NO_SHARE),
+    ConditionRow(receiver_conditions.receiver_is_member, Remedy.OPERATOR, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.asset_is_shared, Remedy.OPERATOR, _NO_SHARE),
+    ConditionRow(receiver_conditions.share_is_confirmed, Remedy.OPERATOR, _NO_SHARE),
 
     # The permit
-    Row(permit_conditions.permit_is_not_expired, Remedy.NEW_DECISION, {**_BEGUN, "values": "The next row applies instead."}),
-    Row(permit_conditions.work_may_go_on, Remedy.NEW_DECISION, {
+    ConditionRow(permit_conditions.permit_is_not_expired, Remedy.NEW_DECISION, {**_BEGUN, "values": "The next row applies instead."}),
+    ConditionRow(permit_conditions.work_may_go_on, Remedy.NEW_DECISION, {
         **_because("The row before is stricter.", *_all_but("values")), **_BEGUN,
     }),
-    Row(permit_conditions.permit_is_of_this_epoch, Remedy.NEW_DECISION, _BEGUN),
-    Row(permit_conditions.owners_have_the_same_rules, Remedy.NEW_DECISION, _BEGUN),
-    Row(permit_conditions.permit_has_its_certificate, Remedy.NEW_DECISION, {
+    ConditionRow(permit_conditions.permit_is_of_this_epoch, Remedy.NEW_DECISION, _BEGUN),
+    ConditionRow(permit_conditions.owners_have_the_same_rules, Remedy.NEW_DECISION, _BEGUN),
+    ConditionRow(permit_conditions.permit_has_its_certificate, Remedy.NEW_DECISION, {
         **_because("This node has tallied the votes itself.", *_all_but("partner_key", "fetch")), **_NO_PERMIT,
     }),
-    Row(permit_conditions.nothing_is_adverse, Remedy.NEW_DECISION, _NO_PERMIT),
-    Row(permit_conditions.quorum_stands, Remedy.NEW_DECISION, _BEGUN),
-    Row(permit_conditions.nothing_leaves_by_restored_rules, Remedy.OPERATOR, {
+    ConditionRow(permit_conditions.nothing_is_adverse, Remedy.NEW_DECISION, _NO_PERMIT),
+    ConditionRow(permit_conditions.quorum_stands, Remedy.NEW_DECISION, _BEGUN),
+    ConditionRow(permit_conditions.nothing_leaves_by_restored_rules, Remedy.OPERATOR, {
         **_because("Only a start lets an export be written.", *_all_but("start")), **_NO_PERMIT,
     }),
-    Row(permit_conditions.named_lists_are_current, Remedy.OPERATOR, {
+    ConditionRow(permit_conditions.named_lists_are_current, Remedy.OPERATOR, {
         **_because("It gives no list, and no rows that a list filters.", *_all_but("values", "extract")), **_NO_PERMIT,
     }),
 
     # The version, in each of its coalitions
-    Row(version_conditions.lineage_holds, Remedy.NEW_VERSION, _NO_VERSION),
-    Row(version_conditions.is_not_out_of_date, Remedy.NEW_VERSION, _NO_VERSION),
-    Row(version_conditions.is_not_invalidated, Remedy.NEW_VERSION, _NO_VERSION),
-    Row(version_conditions.no_check_has_failed, Remedy.NEW_VERSION, {**_NO_VERSION, "check": "A failed check may run again."}),
-    Row(version_conditions.rules_withhold_no_more, Remedy.NEW_VERSION, {
+    ConditionRow(version_conditions.lineage_holds, Remedy.NEW_VERSION, _NO_VERSION),
+    ConditionRow(version_conditions.is_not_out_of_date, Remedy.NEW_VERSION, _NO_VERSION),
+    ConditionRow(version_conditions.is_not_invalidated, Remedy.NEW_VERSION, _NO_VERSION),
+    ConditionRow(version_conditions.no_check_has_failed, Remedy.NEW_VERSION, {**_NO_VERSION, "check": "A failed check may run again."}),
+    ConditionRow(version_conditions.rules_withhold_no_more, Remedy.NEW_VERSION, {
         **_NO_VERSION,
         **_because("The step's own decision has applied today's rules.", "read", "own_key", "extract"),
         "check": "It passes no data on.",
         "voucher": "The carrier's result is a version of its own, and needs its own clearance.",
     }),
-    Row(version_conditions.no_coalition_is_skipped, Remedy.NEW_VERSION, {
+    ConditionRow(version_conditions.no_coalition_is_skipped, Remedy.NEW_VERSION, {
         **_NO_RECEIVER, "look": "The rows stay in the organization.",
     }),
-    Row(version_conditions.applied_lists_are_current, Remedy.OPERATOR, {
+    ConditionRow(version_conditions.applied_lists_are_current, Remedy.OPERATOR, {
         **_NO_VERSION,
         **_because("The step that makes a list again may read a table that the list has filtered.", "read", "own_key"),
         **_because("The data stay in the organization.", "check", "extract", "rollback"),
     }),
-    Row(version_conditions.restore_is_confirmed, Remedy.OPERATOR, {
+    ConditionRow(version_conditions.restore_is_confirmed, Remedy.OPERATOR, {
         **_NO_RECEIVER, "look": "A restore outdates each result, by a row below.",
     }),
-    Row(version_conditions.is_sealed_if_it_must_be, Remedy.OPERATOR, _because(
+    ConditionRow(version_conditions.is_sealed_if_it_must_be, Remedy.OPERATOR, _because(
         "No file leaves the store.", *_all_but("copy", "fetch"),
     )),
 
     # A result: a version that needs an approval of its own
-    Row(receiver_conditions.result_is_not_declined, Remedy.NEW_VERSION, {
+    ConditionRow(receiver_conditions.result_is_not_declined, Remedy.NEW_VERSION, {
         **_NO_RECEIVER, "look": "The officer may look again after a decline.",
     }),
-    Row(receiver_conditions.result_is_current, Remedy.NEW_VERSION, {
+    ConditionRow(receiver_conditions.result_is_current, Remedy.NEW_VERSION, {
         **_NO_RESULT,
         **_because("Partners keep reading the last copy. The next row applies instead.", "partner_key", "fetch"),
     }),
-    Row(receiver_conditions.result_was_copied, Remedy.AGREEMENT, {**_NO_RECEIVER, "copy": "This is that copy."}),
-    Row(receiver_conditions.result_is_approved, Remedy.AGREEMENT, {
+    ConditionRow(receiver_conditions.result_was_copied, Remedy.AGREEMENT, {**_NO_RECEIVER, "copy": "This is that copy."}),
+    ConditionRow(receiver_conditions.result_is_approved, Remedy.AGREEMENT, {
         **_NO_RECEIVER,
         **_because("Such an approval ends within days. The row before applies instead.", "partner_key", "fetch"),
     }),
 
     # The receiver
-    Row(receiver_conditions.answer_is_for_its_asker, Remedy.NEW_VERSION, _NO_RESULT),
-    Row(receiver_conditions.a_release_covers_it, Remedy.AGREEMENT, _NO_RECEIVER),
-    Row(receiver_conditions.asset_is_approved, Remedy.AGREEMENT, _NO_RECEIVER),
-    Row(receiver_conditions.owners_agree, Remedy.AGREEMENT, _NO_RECEIVER),
-    Row(receiver_conditions.no_crossing_is_withdrawn, Remedy.AGREEMENT, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.answer_is_for_its_asker, Remedy.NEW_VERSION, _NO_RESULT),
+    ConditionRow(receiver_conditions.a_release_covers_it, Remedy.AGREEMENT, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.asset_is_approved, Remedy.AGREEMENT, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.owners_agree, Remedy.AGREEMENT, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.no_crossing_is_withdrawn, Remedy.AGREEMENT, _NO_RECEIVER),
 )
 # fmt: on

@@ -14,9 +14,9 @@ from typing import Literal
 from comity.attestation.evaluation.adverse import OUT_OF_DATE
 from comity.attestation.state_machines.releases import ReleaseNeeds, recipients_waited_for
 from comity.node.access_checks.authorization import unmet_by
-from comity.node.access_checks.request import Remedy, Request, UnmetCondition
-from comity.node.client.problems import Refused, format_clause
-from comity.node.client.step_schemas import TermForm
+from comity.node.access_checks.request import AccessRequest, Remedy, UnmetCondition
+from comity.node.client.problems import RequestRefusedError, format_clause
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import named_here
 from comity.node.derived_state.results import (
@@ -34,8 +34,8 @@ from comity.node.store.rows import Head
 
 def copy_request(
     core: CoalitionCore, record: VersionRecord, receiver: str, *, in_clear: bool = False
-) -> Request[Literal["copy"]]:
-    return Request("copy", core, [(core, record)], receiver=receiver, in_clear=in_clear)
+) -> AccessRequest[Literal["copy"]]:
+    return AccessRequest("copy", core, [(core, record)], receiver=receiver, in_clear=in_clear)
 
 
 def _final_obstacle(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
@@ -58,8 +58,8 @@ def _state_after(ending: UnmetCondition) -> Literal["declined", "outdated"]:
 
 
 def copy_causes(
-    request: Request[Literal["copy"]], unmet: Sequence[UnmetCondition], *, has_copy: bool = False
-) -> list[TermForm]:
+    request: AccessRequest[Literal["copy"]], unmet: Sequence[UnmetCondition], *, has_copy: bool = False
+) -> list[CodedReason]:
     """The causes that people have to mend first. Nobody is asked to approve a version that will never leave."""
     ((_, version),) = request.versions
     if (ending := _final_obstacle(unmet)) is not None:
@@ -75,7 +75,7 @@ def copy_causes(
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class CopyStatus:
     """The copy of one version for one member, or for `EVERYBODY`.
 
     Attributes:
@@ -89,18 +89,18 @@ class Result:
     to: str
     state: Literal["waiting", "approved", "copied", "declined", "outdated"]
     lacks: ReleaseNeeds
-    causes: Sequence[TermForm] = ()
+    causes: Sequence[CodedReason] = ()
     reason: str = ""
     last_approved: VersionRecord | None = None
 
 
-def all_results(core: CoalitionCore) -> Iterator[Result]:
+def all_results(core: CoalitionCore) -> Iterator[CopyStatus]:
     """The results of all partitions of own assets."""
     for head in own_slots(core):
         yield from results_in(core, head)
 
 
-def results_in(core: CoalitionCore, head: Head) -> Iterator[Result]:
+def results_in(core: CoalitionCore, head: Head) -> Iterator[CopyStatus]:
     """For each recipient: the results of a partition, the newest first, back to the one that was copied last.
 
     A result that can never leave is `declined` or `outdated`. It is `waiting` while any other condition of a copy is
@@ -112,14 +112,14 @@ def results_in(core: CoalitionCore, head: Head) -> Iterator[Result]:
             if to not in lasts:
                 last = lasts[to] = last_copied(core, version, to)
                 if last is not None:
-                    yield Result(last, to, "copied", ReleaseNeeds(), last_approved=last)
+                    yield CopyStatus(last, to, "copied", ReleaseNeeds(), last_approved=last)
             if (last := lasts[to]) is None or last.body.generation < version.body.generation:
                 yield _uncopied(core, version, to, last)
         if lasts and all(last and last.body.generation >= version.body.generation for last in lasts.values()):
             return
 
 
-def results_of(core: CoalitionCore, record: VersionRecord) -> list[Result]:
+def results_of(core: CoalitionCore, record: VersionRecord) -> list[CopyStatus]:
     """The result for each recipient of an own version.
 
     Raises:
@@ -131,33 +131,34 @@ def results_of(core: CoalitionCore, record: VersionRecord) -> list[Result]:
             f"Version {record.body.generation} of {named_here(core, record.body.asset)} was never held for"
             " approval."
         )
-        raise Refused(
+        raise RequestRefusedError(
             "not_found", text, 404, "To see which results are awaiting approval, run `comity release list`."
         )
     return [result_of(core, record, to) for to in recipients]
 
 
-def result_of(core: CoalitionCore, record: VersionRecord, to: str) -> Result:
+def result_of(core: CoalitionCore, record: VersionRecord, to: str) -> CopyStatus:
     last = last_copied(core, record, to)
     if is_copied(core, record, to):
-        return Result(record, to, "copied", ReleaseNeeds(), last_approved=last)
+        return CopyStatus(record, to, "copied", ReleaseNeeds(), last_approved=last)
     return _uncopied(core, record, to, last)
 
 
-def _uncopied(core: CoalitionCore, version: VersionRecord, to: str, last: VersionRecord | None) -> Result:
+def _uncopied(core: CoalitionCore, version: VersionRecord, to: str, last: VersionRecord | None) -> CopyStatus:
     request = copy_request(core, version, to)
     unmet = list(unmet_by(request))
     lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
     causes = copy_causes(request, unmet)
     if (ending := _final_obstacle(unmet)) is not None:
-        return Result(version, to, _state_after(ending), lacks, causes, reason_of(ending), last)
-    return Result(version, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
+        return CopyStatus(version, to, _state_after(ending), lacks, causes, reason_of(ending), last)
+    return CopyStatus(version, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
 
 
-def look_request(core: CoalitionCore, version: VersionRecord) -> Request[Literal["look"]]:
+def look_request(core: CoalitionCore, version: VersionRecord) -> AccessRequest[Literal["look"]]:
     """The request to look at a result, for a recipient that may still get it if one may. Raises as `results_of`."""
     requests = [
-        Request("look", core, [(core, version)], receiver=result.to) for result in results_of(core, version)
+        AccessRequest("look", core, [(core, version)], receiver=result.to)
+        for result in results_of(core, version)
     ]
     return min(requests, key=lambda request: any(unmet_by(request)))
 

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 from comity.attestation.evaluation.tally import doubtful_voters, permit_problem
 from comity.attestation.state_machines.stricter_policies import owners_with_new_rules
-from comity.node.access_checks.request import HeldPermit, Request, UnmetCondition, Use
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import TermForm
+from comity.node.access_checks.request import AccessKind, AccessRequest, CoalitionPermit, UnmetCondition
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import governance_in, named_here
 from comity.node.derived_state.exports import kind_in
@@ -19,22 +19,22 @@ from comity.node.derived_state.filter_lists import lists_named, require_lists
 from comity.node.derived_state.permit_use import is_spoken_against
 from comity.node.derived_state.unconfirmed_restore import restore_refusal
 from comity.node.messages.coded_reasons import cause_form
-from comity.protocol.bodies.execution import Actuation, Ask, Start, Vote
+from comity.protocol.bodies.execution import MaterializationRecord, Start, Vote, VoteRequest
 
 
 def _lapsed(core: CoalitionCore, reason: str) -> UnmetCondition:
     return UnmetCondition(
-        TermForm("permit_expired", message=f"a new permit is required because {reason}"), core
+        CodedReason("permit_expired", message=f"a new permit is required because {reason}"), core
     )
 
 
-def permit_is_not_expired(request: Request[Use]) -> Iterator[UnmetCondition]:
+def permit_is_not_expired(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     for core, _, permit in request.permits:
         if core.clock.now() >= permit.body.expires:
             yield _lapsed(core, "the current one has expired")
 
 
-def work_may_go_on(request: Request[Use]) -> Iterator[UnmetCondition]:
+def work_may_go_on(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The permit has not expired. Or work has begun under it and has no result yet, and its intent has not expired."""
     for held in request.permits:
         expires = held.intent.body.expires if _has_open_start(held) else held.permit.body.expires
@@ -42,13 +42,13 @@ def work_may_go_on(request: Request[Use]) -> Iterator[UnmetCondition]:
             yield _lapsed(held.core, "the current one has expired")
 
 
-def _has_open_start(held: HeldPermit) -> bool:
+def _has_open_start(held: CoalitionPermit) -> bool:
     work = held.core.holdings.under(held.permit.id)
-    ended = {record.body.start for record in work if isinstance(record.body, Actuation)}
+    ended = {record.body.start for record in work if isinstance(record.body, MaterializationRecord)}
     return any(isinstance(record.body, Start) and record.id not in ended for record in work)
 
 
-def permit_is_of_this_epoch(request: Request[Use]) -> Iterator[UnmetCondition]:
+def permit_is_of_this_epoch(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     for core, _, permit in request.permits:
         if permit.body.epoch != core.holdings.epoch.id:
             yield _lapsed(
@@ -56,14 +56,14 @@ def permit_is_of_this_epoch(request: Request[Use]) -> Iterator[UnmetCondition]:
             )
 
 
-def owners_have_the_same_rules(request: Request[Use]) -> Iterator[UnmetCondition]:
+def owners_have_the_same_rules(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No owner of an input has published rules since the members were asked."""
     for core, intent, permit in request.permits:
         for owner in owners_with_new_rules(core.holdings, intent, permit):
             yield _lapsed(core, f"{owner} has changed its owner policy since the current one was issued")
 
 
-def permit_has_its_certificate(request: Request[Use]) -> Iterator[UnmetCondition]:
+def permit_has_its_certificate(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The votes carry the permit, and all records that it rests on are held. A reader could leave out a revoked one."""
     for core, intent, permit in request.permits:
         holdings = core.holdings
@@ -71,23 +71,23 @@ def permit_has_its_certificate(request: Request[Use]) -> Iterator[UnmetCondition
         problem = permit_problem(permit, intent, votes, holdings.epoch)
         if problem is not None:
             text = f"the permit is invalid: {cause_form(problem.cause).in_words()}"
-            yield UnmetCondition(TermForm("key_refused", message=text), core)
-        ask = holdings.get(permit.body.ask, Ask)
+            yield UnmetCondition(CodedReason("key_refused", message=text), core)
+        ask = holdings.get(permit.body.ask, VoteRequest)
         if ask is None or not all(map(holdings.get, ask.body.relied)):
             yield UnmetCondition(
-                TermForm("key_refused", message="records that the permit depends on are missing"), core
+                CodedReason("key_refused", message="records that the permit depends on are missing"), core
             )
 
 
-def nothing_is_adverse(request: Request[Use]) -> Iterator[UnmetCondition]:
+def nothing_is_adverse(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No later record speaks against the permit, its inputs, its approvals, its credentials or their delegations."""
     for core, intent, permit in request.permits:
         if is_spoken_against(core.holdings, intent, permit):
             text = "a record received after the decision, such as a revocation, invalidates the permit"
-            yield UnmetCondition(TermForm("adverse_held", message=text), core)
+            yield UnmetCondition(CodedReason("adverse_held", message=text), core)
 
 
-def quorum_stands(request: Request[Use]) -> Iterator[UnmetCondition]:
+def quorum_stands(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The permit has its quorum without the members that are shown to have voted twice."""
     for core, _, permit in request.permits:
         holdings = core.holdings
@@ -99,13 +99,13 @@ def quorum_stands(request: Request[Use]) -> Iterator[UnmetCondition]:
                 " that are now excluded"
             )
             yield UnmetCondition(
-                TermForm("voted_twice", message=text),
+                CodedReason("voted_twice", message=text),
                 core,
                 hint="Resubmit the step. The remaining members' votes may be enough.",
             )
 
 
-def nothing_leaves_by_restored_rules(request: Request[Use]) -> Iterator[UnmetCondition]:
+def nothing_leaves_by_restored_rules(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No export or external effect begins under the rules of a coalition of one, while a restore is unconfirmed."""
     if request.core.restored.unconfirmed() is None:
         return
@@ -124,11 +124,11 @@ def nothing_leaves_by_restored_rules(request: Request[Use]) -> Iterator[UnmetCon
             yield UnmetCondition.of(restore_refusal(core, doubt), asset)
 
 
-def named_lists_are_current(request: Request[Use]) -> Iterator[UnmetCondition]:
+def named_lists_are_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No list that the permit names is from before an unconfirmed restore, or from before audit mode."""
     for core, intent, permit in request.permits:
         obligations = (obligation for claim in permit.body.claims for obligation in claim.obligations)
         try:
             require_lists(core, lists_named(core, obligations), intent.header.realm)
-        except Refused as refusal:
+        except RequestRefusedError as refusal:
             yield UnmetCondition.of(refusal)

@@ -16,8 +16,8 @@ from comity.attestation.state_machines.releases import (
     copy_record_id,
     release_needs,
 )
-from comity.node.access_checks.request import MissingReleases, Request, UnmetCondition, Use
-from comity.node.client.step_schemas import TermForm
+from comity.node.access_checks.request import AccessKind, AccessRequest, MissingReleases, UnmetCondition
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.voucher_state import owners_withdrawn
 from comity.node.derived_state.approvers import credential_of
@@ -32,7 +32,7 @@ from comity.node.messages.escaping import named
 from comity.protocol.pooling.records import is_answer
 
 
-def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
+def receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed.
 
     Exactly one coalition must have both: several are refused like none.
@@ -53,31 +53,31 @@ def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
                 )
                 leave = f"comity coalition leave --immediately --coalition {holder.coalition.hex()[:16]}"
                 yield UnmetCondition(
-                    TermForm("member_left", message=text),
+                    CodedReason("member_left", message=text),
                     None,
                     asset,
                     f"To continue without that coalition's rules, run: {leave}",
                 )
 
 
-def asset_is_shared(request: Request[Use]) -> Iterator[UnmetCondition]:
+def asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The operator shares the asset with the receiver, in the coalition of the request."""
     core = request.core
     for asset in sorted({version.body.asset for _, version in request.versions}):
         share = core.shares.get(asset)
         if request.receiver not in (share.to if share is not None else ()):
             text = f"{core.identity.member} does not share {asset} with {request.receiver}"
-            yield UnmetCondition(TermForm("asset_not_shared", message=text), core, asset)
+            yield UnmetCondition(CodedReason("asset_not_shared", message=text), core, asset)
 
 
-def share_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
+def share_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No restore waits for a confirmation. Only this node knew whether a share was stopped."""
     if request.core.restored.unconfirmed() is not None:
         yield UnmetCondition.of(restore_refusal(request.core, "a share may have been stopped since then"))
 
 
 def _unmet_releases(
-    request: Request[Use], part: Callable[[ReleaseNeeds], ReleaseNeeds]
+    request: AccessRequest[AccessKind], part: Callable[[ReleaseNeeds], ReleaseNeeds]
 ) -> Iterator[UnmetCondition]:
     for core, version, reader, lacks in request.lacks:
         for cause in copy_lacks(
@@ -86,7 +86,9 @@ def _unmet_releases(
             yield UnmetCondition(cause, core, version.body.asset)
 
 
-def _coalition_name_for_hint(request: Request[Use], core: CoalitionCore, version: VersionRecord) -> str:
+def _coalition_name_for_hint(
+    request: AccessRequest[AccessKind], core: CoalitionCore, version: VersionRecord
+) -> str:
     """The coalition's name for a command, unless only the receiver's coalition has releases."""
     shared = [holder for holder, _ in sharing(core, version, request.receiver)]
     others = (holder for holder, _ in with_twins(core, version) if holder not in shared)
@@ -94,11 +96,11 @@ def _coalition_name_for_hint(request: Request[Use], core: CoalitionCore, version
     return core.name if is_named else ""
 
 
-def a_release_covers_it(request: Request[Use]) -> Iterator[UnmetCondition]:
+def a_release_covers_it(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     return _unmet_releases(request, lambda lacks: ReleaseNeeds(withheld=lacks.withheld))
 
 
-def asset_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
+def asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The approvals that cover all versions of an asset are in force."""
 
     def of_asset(lacks: ReleaseNeeds) -> ReleaseNeeds:
@@ -112,7 +114,7 @@ def asset_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
             yield UnmetCondition(cause, None, version.body.asset)
 
 
-def owners_agree(request: Request[Use]) -> Iterator[UnmetCondition]:
+def owners_agree(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Require the other owners' consent if a policy has releases, or if an owner's share excludes the receiver."""
     yield from _unmet_releases(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
     for held in request.versions:
@@ -132,7 +134,7 @@ def _check_recipient_lists(
         yield UnmetCondition(cause, origin if source else None, asset)
 
 
-def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[UnmetCondition]:
+def no_crossing_is_withdrawn(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The owners behind a crossing into the receiver's coalition still agree to it."""
     for version in request.versions:
         for core, twin in sharing(*version, request.receiver):
@@ -143,7 +145,7 @@ def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[UnmetCondition]:
                 )
 
 
-def answer_is_for_its_asker(request: Request[Use]) -> Iterator[UnmetCondition]:
+def answer_is_for_its_asker(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """An answer goes to its asker, while its question and its offer stand, and no rule or list has changed."""
     for core, answer in request.versions:
         if not is_answer(answer.body.asset):
@@ -152,7 +154,7 @@ def answer_is_for_its_asker(request: Request[Use]) -> Iterator[UnmetCondition]:
             core, answer, request.receiver
         )
         if reason:
-            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, answer.body.asset)
+            yield UnmetCondition(CodedReason("copy_outdated", message=reason), None, answer.body.asset)
 
 
 def _why_answer_is_withheld(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
@@ -176,11 +178,11 @@ def _version_needs(lacks: ReleaseNeeds) -> ReleaseNeeds:
     return ReleaseNeeds(approvals=unapproved, each_version=lacks.each_version)
 
 
-def result_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
+def result_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     return _unmet_releases(request, _version_needs)
 
 
-def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
+def result_is_not_declined(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """A decline counts only from a person of the writer, in a class that approves each version. It never expires."""
     if not request.results:
         return
@@ -194,23 +196,23 @@ def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
                 continue
             person = getattr(credential_of(core, answer), "subject", "")
             text = f"{person} declined it: {named(str(answer.body.parameters.get('reason', '')))}"
-            yield UnmetCondition(TermForm("copy_declined", message=text), core, result.body.asset)
+            yield UnmetCondition(CodedReason("copy_declined", message=text), core, result.body.asset)
 
 
-def result_is_current(request: Request[Use]) -> Iterator[UnmetCondition]:
+def result_is_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Nothing has changed that the officer could not have known: rules, lists, inputs, a newer copy or a restore."""
     for core, result in request.results:
         reason = why_replaced(core, result, request.receiver) or why_outdated(core, result, request.receiver)
         if reason:
-            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, result.body.asset)
+            yield UnmetCondition(CodedReason("copy_outdated", message=reason), None, result.body.asset)
 
 
-def result_was_copied(request: Request[Use]) -> Iterator[UnmetCondition]:
+def result_was_copied(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The receiver got the result, under approvals that stood then and were not taken back."""
     for core, result in request.results:
         if not _times_copied(core, result, request.receiver):
             text = f"this version was not copied to {request.receiver}"
-            yield UnmetCondition(TermForm("copy_not_approved", message=text), core, result.body.asset)
+            yield UnmetCondition(CodedReason("copy_not_approved", message=text), core, result.body.asset)
     if not request.results:
         return
     for lack in request.lacks:

@@ -10,8 +10,8 @@ from typing import Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from comity.attestation.authority.findings import Finding
 from comity.attestation.state_machines.releases import ReleaseNeeds
-from comity.node.client.problems import Refused, format_clause
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.problems import RequestRefusedError, format_clause
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.derived_state.results import VersionRecord, is_result, lacking_for, merged
@@ -19,26 +19,26 @@ from comity.node.derived_state.versions import findings_against, with_twins
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.serialization.verified import VerifiedRecord
 
-Use: TypeAlias = Literal[
+AccessKind: TypeAlias = Literal[
     "read", "check", "copy", "own_key", "partner_key", "fetch", "values",
     "look", "extract", "voucher", "rollback", "start", "finish",
 ]  # fmt: skip
-U_co = TypeVar("U_co", bound=Use, covariant=True)
-HeldVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
+U_co = TypeVar("U_co", bound=AccessKind, covariant=True)
+CoalitionVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
 """The record of a version, with its coalition."""
 
 
-class HeldPermit(NamedTuple):
+class CoalitionPermit(NamedTuple):
     core: CoalitionCore
     intent: VerifiedRecord[Intent]
     permit: VerifiedRecord[Permit]
 
 
-def permits_of(core: CoalitionCore, intent: bytes) -> list[HeldPermit]:
+def permits_of(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit]:
     """The permits of an own step, in all of its coalitions."""
     tracked_intents = ((holder, holder.requester.tracked(own)) for holder, own in together(core, intent))
     return [
-        HeldPermit(holder, tracked.intent, tracked.standing_permit)
+        CoalitionPermit(holder, tracked.intent, tracked.standing_permit)
         for holder, tracked in tracked_intents
         if tracked is not None and tracked.standing_permit is not None
     ]
@@ -63,7 +63,7 @@ class UnmetCondition:
         remedy: the table adds it.
     """
 
-    cause: TermForm
+    cause: CodedReason
     core: CoalitionCore | None = None
     asset: str = ""
     hint: str = ""
@@ -71,8 +71,8 @@ class UnmetCondition:
     remedy: Remedy = Remedy.OPERATOR
 
     @classmethod
-    def of(cls, refusal: Refused, asset: str = "") -> UnmetCondition:
-        cause = TermForm(refusal.code, message=format_clause(refusal.message))
+    def of(cls, refusal: RequestRefusedError, asset: str = "") -> UnmetCondition:
+        cause = CodedReason(refusal.code, message=format_clause(refusal.message))
         return cls(cause, None, asset, refusal.hint, refusal.status)
 
 
@@ -86,7 +86,7 @@ class MissingReleases(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Request(Generic[U_co]):
+class AccessRequest(Generic[U_co]):
     """One use of some versions, under some permits. It remembers the facts that several conditions read.
 
     Attributes:
@@ -97,24 +97,24 @@ class Request(Generic[U_co]):
 
     use: U_co
     core: CoalitionCore
-    versions: Sequence[HeldVersion] = ()
-    permits: Sequence[HeldPermit] = ()
+    versions: Sequence[CoalitionVersion] = ()
+    permits: Sequence[CoalitionPermit] = ()
     receiver: str = ""
     in_clear: bool = False
 
     @cached_property
-    def records(self) -> list[HeldVersion]:
+    def records(self) -> list[CoalitionVersion]:
         """The records of the versions in all of their coalitions."""
         twins = (twin for version in self.versions for twin in with_twins(*version))
         return list({record.id: (core, record) for core, record in twins}.values())
 
     @cached_property
-    def findings(self) -> list[tuple[HeldVersion, Finding]]:
+    def findings(self) -> list[tuple[CoalitionVersion, Finding]]:
         """The reports that count against the records."""
         return [(record, finding) for record in self.records for finding in findings_against(*record)]
 
     @cached_property
-    def results(self) -> list[HeldVersion]:
+    def results(self) -> list[CoalitionVersion]:
         """The versions that reach the receiver only with an approval of their own."""
         return [version for version in self.versions if is_result(*version, self.receiver)]
 
@@ -122,7 +122,7 @@ class Request(Generic[U_co]):
     def lacks(self) -> list[MissingReleases]:
         return [lack for version in self.versions for lack in self._lacks_of(version)]
 
-    def _lacks_of(self, version: HeldVersion) -> Iterator[MissingReleases]:
+    def _lacks_of(self, version: CoalitionVersion) -> Iterator[MissingReleases]:
         is_one_approval = is_result(*version, self.receiver)
         for core, twin in with_twins(*version):
             by_reader = lacking_for(core, twin, self.receiver)

@@ -15,7 +15,7 @@ BURST_S: Final = 5.0
 """The time in the thread that an agent's uncounted calls get without a pause. It is enough to list 200 tables."""
 
 
-class Calls:
+class AgentCallQueue:
     """Queues the calls of all agents for the thread that votes."""
 
     def __init__(self) -> None:

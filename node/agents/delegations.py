@@ -8,8 +8,8 @@ from typing import Final
 
 from comity.attestation.authority.verification import verify
 from comity.attestation.state_machines.supporting_records import chain_of
-from comity.node.client.agent_schemas import ROWS_MAX, AgentForm
-from comity.node.client.problems import Refused
+from comity.node.client.agent_schemas import ROWS_MAX, ToolCallRequest
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.agents import requests_of, start_of_day, suspended_until
 from comity.node.derived_state.automation_credentials import realm_under
@@ -95,10 +95,12 @@ class Agent:
                     if until
                     else "Retry once. If the call still fails, tell the person you are working for."
                 )
-                raise Refused("agent_suspended", f"{self.subject} is suspended {ends}.", 403, hint)
+                raise RequestRefusedError(
+                    "agent_suspended", f"{self.subject} is suspended {ends}.", 403, hint
+                )
             if state != "in force":
                 hint = "Ask the person you are working for to delegate a new credential."
-                raise Refused(
+                raise RequestRefusedError(
                     "credential_ended",
                     f"The credential for {self.subject} is not active (status: {state}).",
                     403,
@@ -115,12 +117,14 @@ class Agent:
         """
         if self.requests_left() == 0:
             hint = f"Try again after {date_of(start_of_day(self.core) + DAY_S)}."
-            raise Refused("requests_used", f"{self.subject} has reached its daily request limit.", 429, hint)
+            raise RequestRefusedError(
+                "requests_used", f"{self.subject} has reached its daily request limit.", 429, hint
+            )
         request.chain = sorted({link.subject for link in self.links()})
         requests_of(self.core).save(request)
 
 
-def agent_of(core: CoalitionCore, form: AgentForm) -> Agent:
+def agent_of(core: CoalitionCore, form: ToolCallRequest) -> Agent:
     """The agent whose key has signed this call, just now and for the first time.
 
     Raises:
@@ -130,16 +134,18 @@ def agent_of(core: CoalitionCore, form: AgentForm) -> Agent:
         agent, tickets = agent_under(core, form.tickets)
         run = form.run()
     except (ValueError, DecodeError, VerificationError) as exc:
-        raise Refused("ticket_unverified", f"Cannot verify the tickets for this call: {exc}", 403) from exc
+        raise RequestRefusedError(
+            "ticket_unverified", f"Cannot verify the tickets for this call: {exc}", 403
+        ) from exc
     for ticket in tickets:
         if ticket.body.run != run or abs(core.clock.now() - ticket.header.at) > TICKET_AGE_S:
             text = (
                 "The ticket is for a different call, or its timestamp differs from the node's clock by more"
                 f" than {TICKET_AGE_S} s."
             )
-            raise Refused("ticket_unverified", text, 403)
+            raise RequestRefusedError("ticket_unverified", text, 403)
     if requests_of(core).get(run) is not None:
-        raise Refused("ticket_used", "This ticket was already used for an earlier call.")
+        raise RequestRefusedError("ticket_used", "This ticket was already used for an earlier call.")
     return agent
 
 

@@ -13,33 +13,33 @@ from typing import Any, Final, Literal, TypeVar
 import trio
 
 from comity.attestation.evaluation.claims import permitted_classes
-from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.state_machines.tracked_intent import TrackedIntent, decisive
-from comity.node.access_checks.authorization import Cleared, NotCleared, clear
-from comity.node.access_checks.request import Remedy, Request, permits_of
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
+from comity.node.access_checks.request import AccessRequest, Remedy, permits_of
 from comity.node.agents import tables as catalogue
-from comity.node.agents.call_queue import Calls
+from comity.node.agents.call_queue import AgentCallQueue
 from comity.node.agents.delegations import Agent
-from comity.node.agents.tables import Table
-from comity.node.client.problems import Refused
-from comity.node.client.runner_pipe import Permitted
-from comity.node.client.step_schemas import ContextForm, StepAnswer, StepForm
+from comity.node.agents.tables import QueryTable
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.runner_pipe import PermittedStep
+from comity.node.client.step_schemas import StepMeasurement, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.agents import requests_of
 from comity.node.derived_state.assets import asset_id
 from comity.node.derived_state.sealing import inputs_permitted
 from comity.node.derived_state.step_responses import PERMITTED, UNSETTLED
 from comity.node.intents.deciding import decisions, intent_submission
 from comity.node.intents.drafting import coalition_drafts
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.deciding_coalitions import newest_version
-from comity.node.intents.drafting.drafts import Draft, case_of
+from comity.node.intents.drafting.drafts import IntentDraft, case_of
 from comity.node.intents.drafting.filter_lists import with_lists
 from comity.node.store.agent_requests import AgentRequest
-from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.decision_inputs.code_reviews import sql_source
 from comity.protocol.errors import ComityError
 from comity.protocol.limits import ASK_AGE_S_MAX
@@ -58,9 +58,9 @@ T = TypeVar("T")
 class PermittedCall:
     """One request of an agent, with the permits that it works under. `comity.node.api.agent_tools` adds the tools."""
 
-    service: Service
-    calls: Calls
-    defaults: Callable[[], Defaults]
+    service: CoalitionService
+    calls: AgentCallQueue
+    defaults: Callable[[], StepDefaults]
     agent: Agent
     request: AgentRequest
     is_counted: bool
@@ -74,25 +74,25 @@ class PermittedCall:
                 return await self.service.call(function, *arguments)
         raise AssertionError("unreachable code: nothing cancels this scope")
 
-    def _lists(self, tables: list[Table], asset: str) -> object:
+    def _lists(self, tables: list[QueryTable], asset: str) -> object:
         """The newest versions of the lists that can apply to the extract of some tables, and to a result."""
         step = catalogue.step_of(self.request, [], None)
         steps = [catalogue.extract_step(step, tables, self.agent.first.member)]
         steps += [catalogue.result_step(step, asset, None)] if asset else []
         return [_newest_lists(self.service.core, form, self.agent.realm) for form in steps]
 
-    def _is_current(self, step: StepForm, intent: str) -> bool:
+    def _is_current(self, step: StepRequest, intent: str) -> bool:
         """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
         core, defaults, intent_id = self.service.core, self.defaults(), bytes.fromhex(intent)
         try:
             parts = coalition_drafts.drafted(core, with_lists(core, step), defaults)
-        except Refused:
+        except RequestRefusedError:
             return False
         rows = {holder: holder.store.intent(own) for holder, own in together(core, intent_id)}
         filed = {holder: row.dedup for holder, row in rows.items() if row is not None}
         return bool(parts) and filed == {part.core: part.chosen.draft.dedup for part in parts}
 
-    async def _require_standing(self, decided: Permitted, *, may_have_waited: bool) -> None:
+    async def _require_standing(self, decided: PermittedStep, *, may_have_waited: bool) -> None:
         """Check that a decision permits the same as before. After a wait, its inputs must also be the newest.
 
         Raises:
@@ -103,28 +103,28 @@ class PermittedCall:
             (may_have_waited and not await self._in_core(self._is_current, decided.form, before.intent))
             or (await self._await_votes(before, None)).outputs != before.outputs
         ):
-            raise OutdatedError
+            raise StaleDecisionError
 
     async def _extract(
-        self, tables: list[Table], context: ContextForm | None, ends: float | None
-    ) -> tuple[Permitted, list[Table]]:
+        self, tables: list[QueryTable], context: StepMeasurement | None, ends: float | None
+    ) -> tuple[PermittedStep, list[QueryTable]]:
         """The decision on an extract that has these tables, and all of its tables. An earlier permit may serve."""
         request, member = self.request, self.agent.first.member
         if not tables:
-            return Permitted(catalogue.step_of(request, [], context), StepAnswer("", "execute")), []
+            return PermittedStep(catalogue.step_of(request, [], context), StepResponse("", "execute")), []
         for earlier in await self._in_core(self._reusable_requests):
             reopened = await self._in_core(self._reopened, earlier, tables, context)
             if reopened is not None and reopened[0].answer.outcome in PERMITTED:
                 answer = await self._await_votes(reopened[0].answer, None)
                 if answer.outcome in PERMITTED:
                     request.intents, request.opens = [answer.intent], earlier.id == request.id
-                    return Permitted(reopened[0].form, answer), reopened[1]
+                    return PermittedStep(reopened[0].form, answer), reopened[1]
             self.outdated.append(earlier.intents[0])
         step = await self._in_core(
             catalogue.extract_step, catalogue.step_of(request, tables, context), tables, member
         )
         request.intents, request.opens = [], True
-        return Permitted(step, await self._submitted(step, ends)), tables
+        return PermittedStep(step, await self._submitted(step, ends)), tables
 
     def _reusable_requests(self) -> list[AgentRequest]:
         """The earlier requests whose extracts have this request's versions, the smallest first.
@@ -163,21 +163,21 @@ class PermittedCall:
         return any(core.holdings.about(source) for core in self.service.core.coalitions)
 
     def _reopened(
-        self, earlier: AgentRequest, tables: list[Table], context: ContextForm | None
-    ) -> tuple[Permitted, list[Table]] | None:
+        self, earlier: AgentRequest, tables: list[QueryTable], context: StepMeasurement | None
+    ) -> tuple[PermittedStep, list[QueryTable]] | None:
         """The decision on an earlier request and its tables, if a new request for them would be the same."""
         known, intent = {table.asset: table for table in tables}, earlier.intents[0]
         # A restored node continues no intent from before.
-        with suppress(Refused):
+        with suppress(RequestRefusedError):
             opened = [known.get(name) or catalogue.table_of(self.agent, name) for name in earlier.versions]
             step = catalogue.step_of(earlier, opened, context)
             step = catalogue.extract_step(step, opened, self.agent.first.member)
             if self._is_current(step, intent):
-                return Permitted(step, decisions.answer(self.service.core, bytes.fromhex(intent))), opened
+                return PermittedStep(step, decisions.answer(self.service.core, bytes.fromhex(intent))), opened
         return None
 
-    async def _submitted(self, step: StepForm, ends: float | None) -> StepAnswer:
-        def filed() -> StepAnswer:
+    async def _submitted(self, step: StepRequest, ends: float | None) -> StepResponse:
+        def filed() -> StepResponse:
             core, request = self.service.core, self.request
             answer = decisions.submit(core, step, self.defaults())
             request.intents = [*request.intents, *filter(None, [answer.intent])]
@@ -186,7 +186,7 @@ class PermittedCall:
 
         return await self._await_votes(await self._in_core(filed), ends)
 
-    async def _await_votes(self, answer: StepAnswer, ends: float | None) -> StepAnswer:
+    async def _await_votes(self, answer: StepResponse, ends: float | None) -> StepResponse:
         """The answer when the members have voted. With `ends`, it also waits for what is missing, until that time."""
         if not answer.intent:
             return answer
@@ -201,14 +201,14 @@ class PermittedCall:
                 await self.service.changed(intent).wait()
 
 
-def _newest_lists(core: CoalitionCore, step: StepForm, realm: str) -> list[Slot | None]:
+def _newest_lists(core: CoalitionCore, step: StepRequest, realm: str) -> list[VersionSlot | None]:
     """The newest version of each list that rules can apply to the outputs of a step."""
     names = (asset_id(core, entry.asset) for entry in with_lists(core, replace(step, inputs=[])).inputs)
     versions = (newest_version(core.coalitions, name, "", realm) for name in names)
     return [version.slot if version is not None else None for version in versions]
 
 
-def _renewed_answer(core: CoalitionCore, intent: bytes) -> StepAnswer:
+def _renewed_answer(core: CoalitionCore, intent: bytes) -> StepResponse:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
     answer, is_stale = decisions.answer(core, intent), False
     if answer.outcome not in PERMITTED:
@@ -223,7 +223,7 @@ def _renewed_answer(core: CoalitionCore, intent: bytes) -> StepAnswer:
         ):
             coalition.ask_again(own)
             is_stale = True
-    return StepAnswer(answer.intent, "defer") if is_stale else answer
+    return StepResponse(answer.intent, "defer") if is_stale else answer
 
 
 def _is_judged_otherwise(core: CoalitionCore, tracked: TrackedIntent) -> bool:
@@ -232,11 +232,13 @@ def _is_judged_otherwise(core: CoalitionCore, tracked: TrackedIntent) -> bool:
     if own_vote is None:
         return False
     offered = tuple(offer.record for offer in tracked.offered)
-    judgement = judge(case_of(core, Draft(tracked.intent.record, offered, b"", b"")))
-    return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own_vote.body.judgements)
+    judgement = judge(case_of(core, IntentDraft(tracked.intent.record, offered, b"", b"")))
+    return isinstance(judgement, EvaluationFault) or decisive(judgement.classes) != decisive(
+        own_vote.body.judgements
+    )
 
 
-def clear_extract(core: CoalitionCore, extract: StepAnswer) -> Cleared[Literal["extract"]]:
+def clear_extract(core: CoalitionCore, extract: StepResponse) -> AccessGrant[Literal["extract"]]:
     """Clear the rows of an extract for its agent.
 
     Raises:
@@ -245,19 +247,19 @@ def clear_extract(core: CoalitionCore, extract: StepAnswer) -> Cleared[Literal["
     """
     permits = permits_of(core, bytes.fromhex(extract.intent)) if extract.intent else []
     if extract.intent and not permits:
-        raise OutdatedError
+        raise StaleDecisionError
     versions = [
         version
         for holder, intent, permit in permits
         for version in inputs_permitted(holder, intent, permitted_classes(intent.body, permit.body.claims))
     ]
     try:
-        return clear(Request("extract", core, versions, permits))
-    except NotCleared as refusal:
+        return clear(AccessRequest("extract", core, versions, permits))
+    except AccessDeniedError as refusal:
         if any(unmet.remedy is Remedy.NEW_DECISION for unmet in refusal.unmet):
-            raise OutdatedError from refusal
+            raise StaleDecisionError from refusal
         raise
 
 
-class OutdatedError(ComityError):
+class StaleDecisionError(ComityError):
     """A new request would be answered in another way by now."""

@@ -18,15 +18,21 @@ from comity.attestation.authority.verification import verify
 from comity.attestation.state_machines.invalidation import versions_before
 from comity.attestation.state_machines.pooling import offer_behind, question_behind, terms_named
 from comity.attestation.state_machines.releases import copy_record_id
-from comity.node.access_checks.authorization import Cleared, NotCleared, clear
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
 from comity.node.access_checks.copy_status import look_request, reason_of, results_of
-from comity.node.access_checks.request import Request
-from comity.node.agents.runners import Runners
+from comity.node.access_checks.request import AccessRequest
+from comity.node.agents.runners import RunnerManager
 from comity.node.client.pool_client import unsealed
-from comity.node.client.problems import Refused
-from comity.node.client.result_preview_schemas import LOOKED, Look, LookForm, LookPart, Stored
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.result_preview_schemas import (
+    LOOKED,
+    ResultPreviewJob,
+    ResultPreviewRequest,
+    ResultPreviewSection,
+    VersionContent,
+)
 from comity.node.core.core import CoalitionCore
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.assets import governance_in
 from comity.node.derived_state.result_viewers import viewer_classes
 from comity.node.derived_state.sealing import is_sealed
@@ -34,16 +40,16 @@ from comity.node.derived_state.shares import sharing_coalitions
 from comity.node.derived_state.versions import held_version, with_twins
 from comity.node.intents.execution.sealing_keys import give
 from comity.node.node_dir import pool_files, subject_indexes
-from comity.node.node_dir.node_directory import Home
-from comity.node.node_dir.shared_files import SharedFiles
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.views.request_data import data_of
-from comity.protocol.bodies.execution import Actuation, Observation, ShareRelease
+from comity.protocol.bodies.execution import MaterializationRecord, Observation, ShareRelease
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.value_obligations import columns_of
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.sealing import heading_in
-from comity.protocol.pooling.display_tables import FigureTable, cut_notes, figure_table
-from comity.protocol.pooling.merging import Pooled, pool_answers
+from comity.protocol.pooling.display_tables import DisplayTable, cut_notes, figure_table
+from comity.protocol.pooling.merging import PooledResult, pool_answers
 from comity.protocol.pooling.records import is_answer
 from comity.protocol.pooling.response_validation import decode_answer_file
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
@@ -60,7 +66,9 @@ SETUP: Final = (
 )
 
 
-async def look(service: Service, runners: Runners, form: LookForm) -> list[LookPart]:
+async def look(
+    service: CoalitionService, runners: RunnerManager, form: ResultPreviewRequest
+) -> list[ResultPreviewSection]:
     """Show the rows of a result to the person who has signed a request. The request is on disk before they leave.
 
     Raises:
@@ -70,7 +78,7 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
     try:
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
-        raise Refused("record_unreadable", f"Invalid record: {exc}", 422) from exc
+        raise RequestRefusedError("record_unreadable", f"Invalid record: {exc}", 422) from exc
     parts = await service.call(_answer_parts, core, runners.home, record, now) or await _table_parts(
         service, runners, record, now
     )
@@ -79,19 +87,21 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
         # A credential or a consent may have been withdrawn while the runner was reading.
         _clear_look(core, record, now)
         if not core.publish([record], (), durable=True).admitted:
-            raise Refused("look_refused", "The preview request could not be recorded.", 409)
+            raise RequestRefusedError("look_refused", "The preview request could not be recorded.", 409)
 
     await service.call(keep)
     return parts
 
 
-async def _table_parts(service: Service, runners: Runners, record: SignedRecord, now: int) -> list[LookPart]:
+async def _table_parts(
+    service: CoalitionService, runners: RunnerManager, record: SignedRecord, now: int
+) -> list[ResultPreviewSection]:
     core = service.core
     is_shared = await service.call(
         lambda: bool(sharing_coalitions(core, held_version(core, record.header.subject[0]).body.asset))
     )
     if not any((runners.has_data, is_shared)):
-        raise Refused(
+        raise RequestRefusedError(
             "agents_off",
             "This node is not configured with the location of your tables.",
             409,
@@ -106,11 +116,15 @@ async def _table_parts(service: Service, runners: Runners, record: SignedRecord,
             "Set `data` under [results] in node.toml to the store's directory, and make sure that the node"
             " can read it."
         )
-        raise Refused(done.code, done.message, 409, hint if done.code == "data_unreadable" else done.private)
+        raise RequestRefusedError(
+            done.code, done.message, 409, hint if done.code == "data_unreadable" else done.private
+        )
     return done.parts
 
 
-def _answer_parts(core: CoalitionCore, home: Home, record: SignedRecord, now: int) -> list[LookPart]:
+def _answer_parts(
+    core: CoalitionCore, home: NodeDirectory, record: SignedRecord, now: int
+) -> list[ResultPreviewSection]:
     """All figures of an answer to a pooled query; empty for another result. The node has the file itself."""
     cleared = _clear_look(core, record, now)
     if not is_answer(cleared.request.versions[0][1].body.asset):
@@ -122,7 +136,11 @@ def _answer_parts(core: CoalitionCore, home: Home, record: SignedRecord, now: in
     # The bins of a Table 1 are rows, and would make each group's column wider than a screen.
     bins = [[cell.text for cell in row] for row in figures.rows if figures.has_bins_in(row)]
     rows = [row for row in rows if row not in bins]
-    parts = [LookPart("rows", "Site response", notes, list(figures.headings), rows, {"rows": len(rows)})]
+    parts = [
+        ResultPreviewSection(
+            "rows", "Site response", notes, list(figures.headings), rows, {"rows": len(rows)}
+        )
+    ]
     if bins:
         counts: list[list[str | None]] = [
             [row[0], group, text]
@@ -131,14 +149,16 @@ def _answer_parts(core: CoalitionCore, home: Home, record: SignedRecord, now: in
         ]
         headings, note = ["figure", "group", "counts"], "These rounded counts would also be sent."
         parts.append(
-            LookPart(
+            ResultPreviewSection(
                 "rows", "Bins used to compute the medians", [note], headings, counts, {"rows": len(counts)}
             )
         )
     return parts
 
 
-def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: ShareRelease) -> FigureTable:
+def figures_in(
+    cleared: AccessGrant[Literal["look", "check"]], home: NodeDirectory, giving: ShareRelease
+) -> DisplayTable:
     """The figures of an own answer, or own pooled figures. The key of a sealed file is on record as `giving`.
 
     Raises:
@@ -160,28 +180,30 @@ def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: S
                 answers = [version]
                 pooled = pool_answers(terms, {version.member: decode_answer_file(file.content)})
             else:
-                answers = list(core.holdings.get_all(version.body.inputs, Actuation))
-                pooled = msgspec.json.decode(file.content, type=Pooled)
+                answers = list(core.holdings.get_all(version.body.inputs, MaterializationRecord))
+                pooled = msgspec.json.decode(file.content, type=PooledResult)
             figures = figure_table(terms, pooled)
         except (DecodeError, msgspec.DecodeError) as exc:
-            raise Refused("data_unreadable", "The file for this version is corrupted.") from exc
+            raise RequestRefusedError("data_unreadable", "The file for this version is corrupted.") from exc
         offers = filter(None, (offer_behind(core.holdings, answer) for answer in answers))
         cuts = {offer.member: offer.body.cut or 0 for offer in offers}
         return replace(figures, notes=(*cut_notes(cuts), *figures.notes))
-    raise Refused("data_unreadable", "This node has no stored aggregates for this version.")
+    raise RequestRefusedError("data_unreadable", "This node has no stored aggregates for this version.")
 
 
-def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
+def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> AccessGrant[Literal["look"]]:
     """Clear the version that a request names. An approver must have signed it just now, for this content, once."""
     header = record.header
     try:
         signed = verify(record, core.holdings.directory)
     except (VerificationError, DecodeError) as exc:
-        raise Refused("look_refused", f"Cannot verify the preview request: {exc}", 409) from exc
+        raise RequestRefusedError("look_refused", f"Cannot verify the preview request: {exc}", 409) from exc
     credential = core.holdings.get(header.authority, Credential)
     observes_one = header.outcome == "observed" and len(header.subject) == 1
     if not is_a(signed, Observation) or signed.body.claim != LOOKED or not observes_one:
-        raise Refused("look_refused", "The record is not a request to preview a single version.", 409)
+        raise RequestRefusedError(
+            "look_refused", "The record is not a request to preview a single version.", 409
+        )
     version = held_version(core, header.subject[0])
     may_look = credential is not None and viewer_classes(core, version, credential)
     request, is_fresh = look_request(core, version), abs(now - header.at) <= FRESH_S
@@ -198,16 +220,18 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[
         ): count >= STATEMENTS_MAX,
     }
     if problem := next((words for words, holds in problems.items() if holds), ""):
-        raise Refused("look_refused", problem, 409)
+        raise RequestRefusedError("look_refused", problem, 409)
     try:
         return clear(request)
-    except NotCleared as refusal:
-        raise Refused(
+    except AccessDeniedError as refusal:
+        raise RequestRefusedError(
             "look_refused", f"The rows can no longer be viewed: {reason_of(refusal.unmet[0])}", 409
         ) from None
 
 
-def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None) -> Look:
+def _look_job(
+    cleared: AccessGrant[Literal["look"]], home: NodeDirectory, credential: bytes | None
+) -> ResultPreviewJob:
     ((core, version),) = cleared.request.versions
     governance, body, state = governance_in(core), version.body, version.header.governance
     results, stored = results_of(core, version), _stored(body, home)
@@ -243,26 +267,26 @@ def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes |
     old, person_column = _stored(before.body, home) if before is not None else None, next(iter(persons), "")
     if before is not None:
         try:
-            compared = clear(Request("check", core, [(core, before)]))
+            compared = clear(AccessRequest("check", core, [(core, before)]))
             keys |= give(compared, home, giving, same_bytes=True) if is_sealed(core, before) else {}
-        except NotCleared:
+        except AccessDeniedError:
             # Only its record is compared, and not its rows.
             old = msgspec.structs.replace(_stored(before.body, home), media_type="")
-    return Look(
+    return ResultPreviewJob(
         body.asset, body.partition, stored, old, classes, grouped_by, person_column, list(keys.items())
     )
 
 
-def _columns_among(version: Stored, *names: object) -> list[str]:
+def _columns_among(version: VersionContent, *names: object) -> list[str]:
     """Those of some columns that a version has, as it spells them."""
     wanted = (str(name).casefold() for name in names if name)
     return [column for name in wanted for column in version.columns if column.casefold() == name]
 
 
-def _stored(version: Actuation, home: Home) -> Stored:
+def _stored(version: MaterializationRecord, home: NodeDirectory) -> VersionContent:
     file = version.content
     columns = list(map(column_as_written, file.columns))
-    shared = str(SharedFiles(home.shared_files.absolute(), 0).path_of(version))
-    return Stored(
+    shared = str(SharedFileStore(home.shared_files.absolute(), 0).path_of(version))
+    return VersionContent(
         version.generation, file.digest.hex(), file.size, file.media_type, file.rows, columns, shared
     )

@@ -15,20 +15,20 @@ import msgspec
 import structlog
 import trio
 
-from comity.node.agents.call_queue import Calls
+from comity.node.agents.call_queue import AgentCallQueue
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.client.runner_pipe import (
-    Done,
     Job,
-    Program,
-    ProgramEndedError,
+    JobProcess,
+    JobProcessError,
+    JobResult,
     RunnerSettings,
     sealed_extracts_folder,
 )
 from comity.node.node_dir.config import Config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 
 RUNNERS_MAX: Final = 8
@@ -56,7 +56,7 @@ def _delete_extract_folders(extracts: Path, name: str = "") -> None:
 
 @dataclass(slots=True)
 class _Runner:
-    program: Program
+    program: JobProcess
     settings: RunnerSettings
     turn: trio.Lock = field(default_factory=trio.Lock)
     walls: list[str] = field(default_factory=list[str])
@@ -67,7 +67,7 @@ class _Runner:
         folder = Path(self.settings.folder)
         _delete_extract_folders(folder.parent, folder.name)
 
-    def ask(self, job: Job) -> Done:
+    def ask(self, job: Job) -> JobResult:
         """Have the program do a job, in a thread of trio. The program is told if the task is cancelled."""
         stops_at: float | None = None
 
@@ -92,18 +92,18 @@ class _Runner:
         return done
 
 
-class Runners:
+class RunnerManager:
     """The runners by the id of a credential, the one that was used last at the end. Looks at results share a runner.
 
     Attributes:
         has_data: whether the settings name a place with results that officers can look at.
     """
 
-    def __init__(self, home: Home, config: Config) -> None:
+    def __init__(self, home: NodeDirectory, config: Config) -> None:
         self._home, self._config = home.path.absolute(), config
         self._folder = home.extracts.absolute()
         self._runners: dict[str, _Runner] = {}
-        self.calls, self.home = Calls(), home
+        self.calls, self.home = AgentCallQueue(), home
         self.has_data = bool(config.results_data or config.agents_data or config.agents_results)
 
     async def run(self) -> None:
@@ -116,7 +116,7 @@ class Runners:
                 # A thread may still read its answer.
                 runner.program.kill() if runner.turn.locked() else runner.close()
 
-    async def do(self, credential: str, job: Job) -> Done:
+    async def do(self, credential: str, job: Job) -> JobResult:
         """Have the runner of a credential do a job, after those that it has. A made version is always returned.
 
         Raises:
@@ -127,7 +127,7 @@ class Runners:
         async with runner.turn:
             try:
                 done = await trio.to_thread.run_sync(runner.ask, job)
-            except ProgramEndedError as exc:
+            except JobProcessError as exc:
                 runner.close()
                 await trio.lowlevel.checkpoint_if_cancelled()
                 hint = (
@@ -135,7 +135,7 @@ class Runners:
                     " extras."
                 )
                 log.warning("agent_runner_ended", detail=str(exc))
-                return Done(
+                return JobResult(
                     "runner_failed",
                     "The query runner exited unexpectedly.",
                     private=f"Details: {exc}. {hint}",
@@ -172,11 +172,11 @@ class Runners:
         places = (*(config.results_data if is_look or is_pool else ()), *config.agents_data)
         if not (places or config.agents_results or is_pool or is_look):
             hint = "The operator must set `data` under [agents] in node.toml and restart the node."
-            raise Refused("agents_off", "This node is not configured to run queries.", 409, hint)
+            raise RequestRefusedError("agents_off", "This node is not configured to run queries.", 409, hint)
         if len(self._runners) >= RUNNERS_MAX:
             idle = next((name for name, runner in self._runners.items() if not runner.turn.locked()), None)
             if idle is None:
-                raise Refused(
+                raise RequestRefusedError(
                     "busy", f"All {RUNNERS_MAX} query runners are busy.", 503, "Try again in a minute."
                 )
             self.end(idle)
@@ -197,7 +197,7 @@ class Runners:
             environment.setdefault("OPENBLAS_NUM_THREADS", "1")
         program = POOL_PROGRAM if is_pool else PROGRAM
         command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]
-        return _Runner(Program(command, environment | {HOME_VARIABLE: str(self._home)}), settings)
+        return _Runner(JobProcess(command, environment | {HOME_VARIABLE: str(self._home)}), settings)
 
     def _absolute(self, path: str) -> str:
         return str(self._home / Path(path).expanduser()) if path else ""

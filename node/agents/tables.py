@@ -17,32 +17,32 @@ from comity.attestation.evaluation.claims import read_version
 from comity.attestation.evaluation.inherited_classes import labels_of, listing, packed
 from comity.node.agents.delegations import Agent
 from comity.node.client.agent_schemas import JOB
-from comity.node.client.problems import Refused
-from comity.node.client.runner_pipe import Described, Opened
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.runner_pipe import ExtractTableSpec, TableToDescribe
 from comity.node.client.step_schemas import (
-    ColumnNoteForm,
-    ContextForm,
-    InputForm,
-    OutputForm,
+    ColumnAnnotationSpec,
+    InputSpec,
+    OutputSpec,
     PermittedOutput,
-    SourcesForm,
-    StepForm,
+    SourceManifest,
+    StepMeasurement,
+    StepRequest,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.derived_state.assets import asset_id, governance_in, governs, named_here
 from comity.node.derived_state.step_responses import obligation_for_bridge
-from comity.node.intents.drafting.deciding_coalitions import Version, newest_version
+from comity.node.intents.drafting.deciding_coalitions import InputVersion, newest_version
 from comity.node.node_dir.data_keys import derived_key, make_secret
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import assets_below
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation, union
 from comity.protocol.decision_inputs.code_reviews import sql_files
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, Statement, extract_of, source_of
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, SqlStatement, extract_of, source_of
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.pooling.records import is_for_questions
@@ -58,17 +58,17 @@ PARQUET: Final = "application/vnd.apache.parquet"
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class QueryTable:
     """An asset with the newest version of each of its partitions."""
 
     asset: str
-    versions: dict[str, Version]
+    versions: dict[str, InputVersion]
 
-    def records(self) -> list[tuple[CoalitionCore, VerifiedRecord[Actuation]]]:
+    def records(self) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
         """One record of each version, with the core that holds it."""
         return [next(iter(version.records.items())) for version in self.versions.values()]
 
-    def newest(self) -> tuple[CoalitionCore, VerifiedRecord[Actuation]]:
+    def newest(self) -> tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]:
         return max(self.records(), key=lambda pair: pair[1].header.at)
 
     def cores(self) -> frozenset[CoalitionCore]:
@@ -91,7 +91,7 @@ class Table:
         labels = labels_of(governance, entries, map(column_spelled, columns), self.asset)
         return {name: sorted({label[0] for label in labels[column_spelled(name)]}) for name in columns}
 
-    def opened(self) -> Opened:
+    def opened(self) -> ExtractTableSpec:
         """The table as the runner needs it."""
         is_own = self.newest()[1].member == self.newest()[0].identity.member
         by_version: list[tuple[Obligation, ...]] = []
@@ -105,9 +105,9 @@ class Table:
         terms = list(map(obligation_for_bridge, met))
         groups = [term for term in terms if term.code == "min_group_rows" and "columns" in term.parameters]
         others = [term for term in terms if term not in groups]
-        return Opened(self.asset, path, is_own, list(self.versions), others, self.columns(), groups)
+        return ExtractTableSpec(self.asset, path, is_own, list(self.versions), others, self.columns(), groups)
 
-    def described(self, permitted: PermittedOutput, realm: str) -> Described | None:
+    def described(self, permitted: PermittedOutput, realm: str) -> TableToDescribe | None:
         """The table as the runner needs it to find types. Replaced columns are left out: their types change."""
         version = self.newest()[1]
         replacing = [term.parameters for term in permitted.obligations if term.code in REPLACEMENTS]
@@ -117,8 +117,8 @@ class Table:
             return None
         replaced = {name.casefold() for options in replacing for name in columns_of(options)}
         kept = [name for name in permitted.columns if name.casefold() not in replaced]
-        newest = Table(self.asset, {version.body.partition: self.versions[version.body.partition]})
-        return Described(newest.opened(), version.id.hex(), realm, replace(permitted, columns=kept))
+        newest = QueryTable(self.asset, {version.body.partition: self.versions[version.body.partition]})
+        return TableToDescribe(newest.opened(), version.id.hex(), realm, replace(permitted, columns=kept))
 
 
 def partitions_of(agent: Agent, asset: str) -> list[str]:
@@ -131,22 +131,22 @@ def _partitions(core: CoalitionCore, asset: str, realm: str) -> list[str]:
     return sorted({head.partition for of_core in heads for head in of_core})
 
 
-def versions_of(agent: Agent, asset: str) -> Table | None:
+def versions_of(agent: Agent, asset: str) -> QueryTable | None:
     """The newest versions of an asset in the realm of an agent; None if there are none."""
     return newest_table(agent.core, asset, agent.realm)
 
 
-def newest_table(core: CoalitionCore, asset: str, realm: str) -> Table | None:
+def newest_table(core: CoalitionCore, asset: str, realm: str) -> QueryTable | None:
     cores, keys = list(core.coalitions), _partitions(core, asset, realm)
     versions = {key: version for key in keys if (version := newest_version(cores, asset, key, realm))}
     if "" in versions and len(versions) > 1:
         # The asset has got partitions, or lost them. The newest version says which.
-        is_whole = not Table(asset, versions).newest()[1].body.partition
+        is_whole = not QueryTable(asset, versions).newest()[1].body.partition
         versions = {key: version for key, version in versions.items() if is_whole == (not key)}
-    return Table(asset, versions) if versions else None
+    return QueryTable(asset, versions) if versions else None
 
 
-def table_of(agent: Agent, asset: str) -> Table:
+def table_of(agent: Agent, asset: str) -> QueryTable:
     """A table that an agent may ask for.
 
     Raises:
@@ -158,7 +158,7 @@ def table_of(agent: Agent, asset: str) -> Table:
             f"{name} cannot be queried because it has more than {INPUTS_MAX:,} partitions, which is the"
             " limit for a permit."
         )
-        raise Refused(
+        raise RequestRefusedError(
             "table_unusable",
             message,
             hint=("A pipeline step can combine the partitions into a single table."),
@@ -174,7 +174,7 @@ def table_of(agent: Agent, asset: str) -> Table:
                 "You can write this asset but not read it. A person can grant read access with `--read"
                 " PATTERN`."
             )
-        raise Refused(
+        raise RequestRefusedError(
             "table_unknown",
             f"The table {name!r:.120} does not exist, or you are not allowed to query it.",
             404,
@@ -184,7 +184,7 @@ def table_of(agent: Agent, asset: str) -> Table:
     return table
 
 
-def require_usable(core: CoalitionCore, table: Table) -> None:
+def require_usable(core: CoalitionCore, table: QueryTable) -> None:
     """Raises: Refused: `table_unusable`: no extract can be made of the table."""
     asset, name = table.asset, named_here(core, table.asset)
     contents = [version.body.content for _, version in table.records()]
@@ -204,7 +204,7 @@ def require_usable(core: CoalitionCore, table: Table) -> None:
         ),
     }
     if problem := next((words for words, holds in problems.items() if holds), ""):
-        raise Refused("table_unusable", f"{name} cannot be queried because {problem}.")
+        raise RequestRefusedError("table_unusable", f"{name} cannot be queried because {problem}.")
 
 
 def asset_names(agent: Agent) -> list[str]:
@@ -235,38 +235,40 @@ def sql_name(core: CoalitionCore, asset: str) -> str:
     return '"' + named_here(core, asset).replace('"', '""') + '"'
 
 
-def statement_of(home: Home, text: str) -> Statement:
+def statement_of(home: NodeDirectory, text: str) -> SqlStatement:
     """A text with its salt. The salt follows from the text and a secret, so a review holds for each later request."""
     make_secret(home)
-    return Statement(hmac.digest(derived_key(home, "statement"), text.encode(), "sha256"), text)
+    return SqlStatement(hmac.digest(derived_key(home, "statement"), text.encode(), "sha256"), text)
 
 
-def step_of(request: AgentRequest, tables: Sequence[Table], context: ContextForm | None) -> StepForm:
+def step_of(
+    request: AgentRequest, tables: Sequence[QueryTable], context: StepMeasurement | None
+) -> StepRequest:
     """A step of a request that reads some tables, without outputs. Its code is the statement."""
     files = sql_files(request.statement) if request.statement is not None else {}
-    return StepForm(
+    return StepRequest(
         orchestrator=ORCHESTRATOR,
         run=request.id,
         step="extract",
         job=JOB,
         code=(request.statement.digest() if request.statement is not None else sha256(b"")).hex(),
         outputs=[],
-        inputs=[InputForm(table.asset, key) for table in tables for key in table.versions],
+        inputs=[InputSpec(table.asset, key) for table in tables for key in table.versions],
         purpose=request.purpose,
         credential="" if request.tickets else request.credential,
         ticket=request.tickets,
         context=context,
         together=True,
-        sources=SourcesForm([{name: digest.hex() for name, digest in files.items()}]) if files else None,
+        sources=SourceManifest([{name: digest.hex() for name, digest in files.items()}]) if files else None,
     )
 
 
-def _with_outputs(step: StepForm, outputs: list[OutputForm]) -> StepForm:
+def _with_outputs(step: StepRequest, outputs: list[OutputSpec]) -> StepRequest:
     sources = step.sources and replace(step.sources, assets={output.asset: [0] for output in outputs})
     return replace(step, outputs=outputs, sources=sources)
 
 
-def extract_step(step: StepForm, tables: Sequence[Table], member: str) -> StepForm:
+def extract_step(step: StepRequest, tables: Sequence[QueryTable], member: str) -> StepRequest:
     """The step that asks for the extract of some tables.
 
     Each extract is made from all tables, so that rules see which data come together. Tables of further coalitions are
@@ -274,7 +276,7 @@ def extract_step(step: StepForm, tables: Sequence[Table], member: str) -> StepFo
     """
     cores = {table.asset: table.cores() for table in tables}
     outputs = [
-        OutputForm(
+        OutputSpec(
             extract_of(member, table.asset),
             columns=table.columns(),
             media_type=PARQUET,
@@ -285,10 +287,10 @@ def extract_step(step: StepForm, tables: Sequence[Table], member: str) -> StepFo
     return _with_outputs(step, outputs)
 
 
-def result_step(step: StepForm, asset: str, notes: Sequence[ColumnNoteForm] | None) -> StepForm:
+def result_step(step: StepRequest, asset: str, notes: Sequence[ColumnAnnotationSpec] | None) -> StepRequest:
     """The step that makes an asset of a result. `notes` has each column with its sources, if they are known."""
     columns = [note.name for note in notes] if notes is not None else None
-    output = OutputForm(asset, "", columns, PARQUET, reversible=True, column_notes=list(notes or ()))
+    output = OutputSpec(asset, "", columns, PARQUET, reversible=True, column_notes=list(notes or ()))
     return _with_outputs(replace(step, step="make"), [output])
 
 
@@ -303,11 +305,11 @@ def asset_to_make(agent: Agent, name: str) -> str:
     try:
         msgspec.convert(asset, AssetId)
     except msgspec.ValidationError:
-        raise Refused(
+        raise RequestRefusedError(
             "asset_wrong", f"Invalid asset name {name!r:.80}. Use a name such as drafts/by_age.", 422
         ) from None
     if source_of(asset) or member_of(asset) != core.identity.member or not agent.covers(asset):
-        raise Refused(
+        raise RequestRefusedError(
             "asset_wrong",
             f"You are not allowed to write {name!r:.80}.",
             403,
@@ -318,7 +320,7 @@ def asset_to_make(agent: Agent, name: str) -> str:
     for holder, version in table.records():
         intent = holder.holdings.get(version.body.intent, Intent)
         if intent is None or intent.body.run.orchestrator != ORCHESTRATOR:
-            raise Refused(
+            raise RequestRefusedError(
                 "asset_wrong", f"{name} is materialized by another program.", 409, "Choose a different name."
             )
     return asset

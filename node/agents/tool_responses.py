@@ -12,36 +12,36 @@ from typing import Final
 
 from comity.attestation.evaluation.claims import causes_in, read_version
 from comity.node.agents.delegations import Agent
-from comity.node.agents.tables import Table, sql_name, versions_of
+from comity.node.agents.tables import QueryTable, sql_name, versions_of
 from comity.node.client.agent_schemas import (
     BYTES_MAX,
     BYTES_USUAL,
     ROWS_USUAL,
     AgentColumn,
-    AgentOrigin,
+    AgentLineageEntry,
     AgentReason,
     AgentTable,
     Cell,
-    LineageAnswer,
-    ResultAnswer,
+    LineageToolResponse,
+    QueryToolResponse,
     ToolOutcome,
-    WhyAnswer,
+    WhyToolResponse,
 )
-from comity.node.client.problems import Refused
-from comity.node.client.runner_pipe import Done
-from comity.node.client.step_schemas import ExplainAnswer, StepAnswer, TermForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.runner_pipe import JobResult
+from comity.node.client.step_schemas import CodedReason, ExplainResponse, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import classes_held
 from comity.node.derived_state.assets import asset_id, named_here
 from comity.node.derived_state.cause_display import causes_shown
 from comity.node.derived_state.revocations import credential_state
-from comity.node.intents.drafting.deciding_coalitions import Version
+from comity.node.intents.drafting.deciding_coalitions import InputVersion
 from comity.node.messages.catalog import page_for
 from comity.node.views import lineage as ancestry
 from comity.node.views.agents import IN_FORCE
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.serialization.identifiers import member_of, pattern_matches
 from comity.protocol.serialization.toml_values import date_of
@@ -54,21 +54,21 @@ _NOTICE: Final = (
 )
 
 
-def outcome_of(answer: StepAnswer | ExplainAnswer) -> ToolOutcome:
+def outcome_of(answer: StepResponse | ExplainResponse) -> ToolOutcome:
     if answer.outcome == "ungoverned":
         return "refuse"
     return "defer" if answer.outcome == "held" else answer.outcome
 
 
-def because(answer: StepAnswer | ExplainAnswer) -> list[AgentReason]:
+def because(answer: StepResponse | ExplainResponse) -> list[AgentReason]:
     """The causes of a decision, and the obligations by which rows are left out."""
     terms = [*answer.causes, *(term for output in answer.outputs for term in output.obligations)]
     if answer.outcome == "ungoverned":
-        terms = [TermForm("ungoverned", message="this is not covered by a policy or is in audit mode")]
+        terms = [CodedReason("ungoverned", message="this is not covered by a policy or is in audit mode")]
     return [AgentReason(*pair) for pair in dict.fromkeys((term.code, term.in_words()) for term in terms)]
 
 
-def needs(agent: Agent, answer: StepAnswer | ExplainAnswer, assets: Sequence[str]) -> list[AgentReason]:
+def needs(agent: Agent, answer: StepResponse | ExplainResponse, assets: Sequence[str]) -> list[AgentReason]:
     """The things that are missing for some outputs, each with those who can give it."""
     reasons = [
         AgentReason(need.code, need.in_words(), _who_can_give(agent, need, assets)) for need in answer.needs
@@ -78,7 +78,7 @@ def needs(agent: Agent, answer: StepAnswer | ExplainAnswer, assets: Sequence[str
     return reasons
 
 
-def _who_can_give(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
+def _who_can_give(agent: Agent, need: CodedReason, assets: Sequence[str]) -> list[str]:
     if need.code == "approval":
         wanted, own = str(need.parameters.get("class")), {link.subject for link in agent.links()}
         people = {
@@ -100,7 +100,7 @@ def _who_can_give(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[s
     return [str(need.parameters.get("member") or (page.who if page is not None else "your node's operator"))]
 
 
-def table_shown(agent: Agent, table: Table, answer: ExplainAnswer, extract: str) -> AgentTable:
+def table_shown(agent: Agent, table: QueryTable, answer: ExplainResponse, extract: str) -> AgentTable:
     """A table with the columns that the agent would get, at once or when the missing things have come."""
     outputs = (*answer.outputs, *(output for lift in answer.lifted for output in lift))
     columns = next((out.columns for out in outputs if source_of(out.asset) == table.asset), list[str]())
@@ -137,7 +137,7 @@ def newest_of(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
     newest = max(versions, key=lambda version: next(iter(version.records.values())).header.at, default=None)
     known = [core for core in (newest.records if newest is not None else ()) if agent.may_know(core, asset)]
     if newest is None or not known:
-        raise Refused(
+        raise RequestRefusedError(
             "table_unknown",
             f"The asset {name!r:.120} does not exist, or you do not have access to it.",
             404,
@@ -146,16 +146,16 @@ def newest_of(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
     return known[0], newest.records[known[0]].id
 
 
-def why_made(core: CoalitionCore, version: bytes) -> WhyAnswer:
+def why_made(core: CoalitionCore, version: bytes) -> WhyToolResponse:
     """The votes under which a version was made, as far as they are held here."""
-    record = core.holdings.get(version, Actuation)
+    record = core.holdings.get(version, MaterializationRecord)
     permitted = read_version(record.body, core.holdings.get) if record is not None else None
     if record is None or permitted is None:
-        return WhyAnswer(message="This node has not received the records for the decision.")
+        return WhyToolResponse(message="This node has not received the records for the decision.")
     intent, outcomes = permitted.intent, permitted.outcomes(core.holdings.get)
     causes = causes_shown(core, causes_in(outcomes.values()))
-    return WhyAnswer(
-        outcome="execute" if permitted.claim.mode is Mode.EXECUTE else "restrict",
+    return WhyToolResponse(
+        outcome="execute" if permitted.claim.mode is OutcomeKind.EXECUTE else "restrict",
         message=(
             f"Materialized at {date_of(record.header.at)} by {intent.requester} for the purpose"
             f" {intent.purpose}."
@@ -165,12 +165,12 @@ def why_made(core: CoalitionCore, version: bytes) -> WhyAnswer:
     )
 
 
-def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageAnswer:
+def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageToolResponse:
     """The assets behind a version that an agent may read or make. The others are neither named nor counted."""
     lineage = ancestry.lineage(core, version)
     rows = [row for row in lineage["actuations"] if _may_know_version(agent, row["asset"], row["actuation"])]
     names = {row["actuation"]: named_here(core, row["asset"]) for row in rows}
-    origins: dict[str, AgentOrigin] = {}
+    origins: dict[str, AgentLineageEntry] = {}
     for row in sorted(rows, key=lambda row: (row["actuation"] != lineage["target"], -row["made_at"])):
         name, state = names[row["actuation"]], row.get("governance")
         if name not in origins and state is not None:
@@ -178,7 +178,7 @@ def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageAnsw
             facts = (state["purpose"], state["data_classes"], state["owners"])
             crossed = (source for crossing in row.get("crossings", ()) for source in crossing["actuations"])
             inputs = sorted({names[source] for source in (*row["inputs"], *crossed) if source in names})
-            origins[name] = AgentOrigin(name, date_of(row["made_at"]), by, *facts, inputs)
+            origins[name] = AgentLineageEntry(name, date_of(row["made_at"]), by, *facts, inputs)
     notes: list[str] = []
     if len(origins) > ASSETS_MAX or not lineage["complete"]:
         notes.append(
@@ -186,19 +186,21 @@ def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageAnsw
         )
     if len(rows) < len(lineage["actuations"]):
         notes.append("Assets outside your delegation are omitted.")
-    return LineageAnswer(assets=list(origins.values())[:ASSETS_MAX], cut=bool(notes), message=" ".join(notes))
+    return LineageToolResponse(
+        assets=list(origins.values())[:ASSETS_MAX], cut=bool(notes), message=" ".join(notes)
+    )
 
 
 def _may_know_version(agent: Agent, asset: str, version: str) -> bool:
     """Whether a version is recorded in a coalition in which an agent may know its asset."""
     version_id = bytes.fromhex(version)
     holder = agent.core.coalitions.holder(version_id, agent.core)
-    record = holder.holdings.get(version_id, Actuation)
+    record = holder.holdings.get(version_id, MaterializationRecord)
     twins = agent.core.coalitions.twins(holder, record) if record is not None else ()
     return any(agent.may_know(core, asset) for core in (holder, *(core for core, _ in twins)))
 
 
-def result_of(agent: Agent, done: Done, tables: Sequence[Table], asset: str) -> ResultAnswer:
+def result_of(agent: Agent, done: JobResult, tables: Sequence[QueryTable], asset: str) -> QueryToolResponse:
     """The answer to a query over some tables, or to a `make` of `asset`."""
     rows = [[Cell(**value) if isinstance(value, dict) else value for value in row] for row in done.rows]  # pyright: ignore[reportUnknownArgumentType]
     notes = [f"The result is truncated: {done.cut}."] if done.cut else []
@@ -214,7 +216,7 @@ def result_of(agent: Agent, done: Done, tables: Sequence[Table], asset: str) -> 
     ]
     if any(isinstance(value, Cell) for row in rows for value in row):
         notes.append(_NOTICE)
-    return ResultAnswer(
+    return QueryToolResponse(
         message=" ".join(notes),
         columns=_columns_made(agent, done, asset) if asset else _columns_read(done, tables),
         rows=rows,
@@ -225,16 +227,18 @@ def result_of(agent: Agent, done: Done, tables: Sequence[Table], asset: str) -> 
     )
 
 
-def _columns_made(agent: Agent, done: Done, asset: str) -> list[AgentColumn]:
+def _columns_made(agent: Agent, done: JobResult, asset: str) -> list[AgentColumn]:
     """The columns of a version, with the classes that its record gives them."""
     version = bytes.fromhex(done.version)
     core = agent.core.coalitions.holder(version, agent.core)
-    record, names = core.holdings.get(version, Actuation), [name for name, _ in done.columns]
-    classes = Table(asset, {"": Version({core: record})}).classes_of(names) if record is not None else {}
+    record, names = core.holdings.get(version, MaterializationRecord), [name for name, _ in done.columns]
+    classes = (
+        QueryTable(asset, {"": InputVersion({core: record})}).classes_of(names) if record is not None else {}
+    )
     return [AgentColumn(name, kind, classes.get(name, [])) for name, kind in done.columns]
 
 
-def _columns_read(done: Done, tables: Sequence[Table]) -> list[AgentColumn]:
+def _columns_read(done: JobResult, tables: Sequence[QueryTable]) -> list[AgentColumn]:
     """The columns of a result, each with the classes of the columns that it may be computed from."""
     classes = [table.classes_of(table.columns()) for table in tables]
     folded = [(name.casefold(), labels) for by_name in classes for name, labels in by_name.items()]

@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from comity.node.client.problems import Problem
+from comity.node.client.problems import ErrorResponse
 from comity.node.node_dir.worker_tokens import WorkerToken
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -36,7 +36,7 @@ BODY_TIMEOUT_S: Final = 30.0
 """The timeout for the whole body of a request."""
 
 _SCHEME: Final = b"Bearer "
-_TOKEN_WRONG: Final = Problem(
+_TOKEN_WRONG: Final = ErrorResponse(
     "token_wrong",
     "The token is missing or invalid.",
     "Send the header `Authorization: Bearer TOKEN` with a token from the node directory.",
@@ -58,7 +58,7 @@ class Caller:
         return self.role if self.worker is None else f"worker/{self.worker.name}"
 
 
-class ApiAccess:
+class AccessControlMiddleware:
     """Pass a request with its role to the application, or answer it with a problem.
 
     `tokens` are by role. `count` gets the caller's name and the status of every request.
@@ -114,20 +114,22 @@ class ApiAccess:
     async def _refuse_upgrade(self, scope: Scope, send: Send) -> None:
         """Refuse a WebSocket. Without a token the client does not even learn that there is none."""
         caller = self.caller(_token_in(scope))
-        if isinstance(caller, Problem):
+        if isinstance(caller, ErrorResponse):
             status, problem = 401, caller
         else:
-            status, problem = 404, Problem("not_found", "This API does not support WebSockets.")
+            status, problem = 404, ErrorResponse("not_found", "This API does not support WebSockets.")
         self._count(caller.name if isinstance(caller, Caller) else "", status)
         await answer(send, status, problem, "websocket.http.response")
 
-    async def _admit(self, caller: Caller | Problem, scope: Scope, receive: Receive, send: Send) -> None:
-        if isinstance(caller, Problem):
+    async def _admit(
+        self, caller: Caller | ErrorResponse, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        if isinstance(caller, ErrorResponse):
             await answer(send, 401, caller)
             return
         if self._open >= REQUESTS_MAX:
             message = f"The node is already handling {REQUESTS_MAX} requests. Try again shortly."
-            await answer(send, 503, Problem("busy", message))
+            await answer(send, 503, ErrorResponse("busy", message))
             return
         self._open += 1
         try:
@@ -137,16 +139,16 @@ class ApiAccess:
                     f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
                     f" {self._body_s:g} s."
                 )
-                await answer(send, 413, Problem("body_too_large", limits))
+                await answer(send, 413, ErrorResponse("body_too_large", limits))
                 return
             scope.setdefault("state", {}).update(role=caller.role, worker=caller.worker)
-            await self._app(scope, Replay(body, receive), send)
+            await self._app(scope, BodyReplayReceiver(body, receive), send)
         finally:
             self._open -= 1
 
-    def caller(self, bearer: bytes) -> Caller | Problem:
+    def caller(self, bearer: bytes) -> Caller | ErrorResponse:
         """The caller with a token, or the reason why there is none. Every token is compared in constant time."""
-        caller: Caller | Problem = _TOKEN_WRONG
+        caller: Caller | ErrorResponse = _TOKEN_WRONG
         for role, token in self._tokens.items():
             if hmac.compare_digest(bearer, token):
                 caller = Caller(role)
@@ -161,7 +163,7 @@ def _token_in(scope: Scope) -> bytes:
     return token
 
 
-class Replay:
+class BodyReplayReceiver:
     """The body that was already read, and then the further messages of the connection, such as its end."""
 
     def __init__(self, body: bytes, receive: Receive) -> None:
@@ -198,7 +200,7 @@ async def read_body(receive: Receive, bytes_max: int, within_s: float, drained_m
     return None
 
 
-async def answer(send: Send, status: int, problem: Problem, how: str = "http.response") -> None:
+async def answer(send: Send, status: int, problem: ErrorResponse, how: str = "http.response") -> None:
     """Answer a request with a problem, without the application."""
     body = msgspec.json.encode(problem)
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]

@@ -10,19 +10,19 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.api.agent_tools import call_tool
-from comity.node.api.context import At, RecordId, Unsigned, id_of, json_answer, routes_for
+from comity.node.api.context import NodeContextParam, RecordId, Unsigned, id_of, json_answer, routes_for
 from comity.node.client.agent_schemas import (
     AgentCredential,
     AgentDetails,
-    AgentForm,
     AgentSummary,
-    AssetsAnswer,
-    LineageAnswer,
-    ResultAnswer,
-    WhyAnswer,
+    AssetsToolResponse,
+    LineageToolResponse,
+    QueryToolResponse,
+    ToolCallRequest,
+    WhyToolResponse,
 )
 from comity.node.client.list_filters import LIMIT_MAX
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.views import agents as agent_views
 
 routes = routes_for("agent")
@@ -30,15 +30,15 @@ reader_routes = routes_for("reader")
 
 
 @routes.get("/agent-credentials/{key}", list[AgentCredential])
-async def credentials(at: At, key: RecordId) -> Response:
+async def credentials(at: NodeContextParam, key: RecordId) -> Response:
     """List the credentials of one of your organization's agents, by public key."""
     return await at.answer(agent_views.credentials, at.core, id_of(key).hex())
 
 
-@routes.post("/agent-calls", ResultAnswer | AssetsAnswer | WhyAnswer | LineageAnswer)
-async def call(at: At, form: AgentForm, request: Request) -> Response:
+@routes.post("/agent-calls", QueryToolResponse | AssetsToolResponse | WhyToolResponse | LineageToolResponse)
+async def call(at: NodeContextParam, form: ToolCallRequest, request: Request) -> Response:
     """Call a tool on behalf of an agent."""
-    answer: object = Refused("cancelled", "The caller closed the connection.")
+    answer: object = RequestRefusedError("cancelled", "The caller closed the connection.")
 
     async def until_gone() -> None:
         while (await request.receive())["type"] != "http.disconnect":
@@ -58,14 +58,14 @@ async def call(at: At, form: AgentForm, request: Request) -> Response:
 
 
 @reader_routes.get("/agents", list[AgentSummary])
-async def agents(at: At) -> Response:
+async def agents(at: NodeContextParam) -> Response:
     """List agents and their delegations."""
     return await at.answer(agent_views.agents, at.core)
 
 
 @reader_routes.get("/agents/{name:path}", AgentDetails)
 async def agent(
-    at: At,
+    at: NodeContextParam,
     name: str,
     before: str = "",
     since: Unsigned = 0,

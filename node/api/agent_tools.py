@@ -11,19 +11,39 @@ from typing import Any, Final, Literal
 import msgspec
 import trio
 
-from comity.node.access_checks.authorization import Cleared
+from comity.node.access_checks.authorization import AccessGrant
 from comity.node.agents import tables as catalogue
 from comity.node.agents import tool_responses
 from comity.node.agents.delegations import agent_of, agent_under
-from comity.node.agents.permits import OF_STATEMENT, OutdatedError, PermittedCall, clear_extract
-from comity.node.agents.tables import TABLES_MAX, Table
+from comity.node.agents.permits import OF_STATEMENT, PermittedCall, StaleDecisionError, clear_extract
+from comity.node.agents.tables import TABLES_MAX, QueryTable
 from comity.node.api import step_requests
 from comity.node.api.context import RequestContext, fetch_lineage
 from comity.node.client import agent_schemas as forms
-from comity.node.client.agent_schemas import AgentForm, AssetsAnswer, Cell, ResultAnswer, ToolAnswer
-from comity.node.client.problems import Refused
-from comity.node.client.runner_pipe import Describe, Described, Done, Job, Parse, Permitted, Run
-from comity.node.client.step_schemas import ContextForm, ExplainAnswer, InputForm, StepAnswer, StepForm
+from comity.node.client.agent_schemas import (
+    AssetsToolResponse,
+    Cell,
+    QueryToolResponse,
+    ToolCallRequest,
+    ToolResponse,
+)
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.runner_pipe import (
+    DescribeJob,
+    Job,
+    JobResult,
+    ParseJob,
+    PermittedStep,
+    QueryJob,
+    TableToDescribe,
+)
+from comity.node.client.step_schemas import (
+    ExplainResponse,
+    InputSpec,
+    StepMeasurement,
+    StepRequest,
+    StepResponse,
+)
 from comity.node.derived_state.agents import read_and_write_patterns, requests_of
 from comity.node.derived_state.assets import asset_id, named_here
 from comity.node.derived_state.step_responses import PERMITTED
@@ -49,24 +69,24 @@ _DECLINED: Final = (
 )
 
 
-class _JobError(Refused):
-    def __init__(self, done: Done, hint: str = "") -> None:
+class _JobError(RequestRefusedError):
+    def __init__(self, done: JobResult, hint: str = "") -> None:
         super().__init__(done.code, done.message, hint=hint)
         self.done = done
 
 
-async def call_tool(at: RequestContext, form: AgentForm) -> ToolAnswer:
+async def call_tool(at: RequestContext, form: ToolCallRequest) -> ToolResponse:
     """Answer one call. If the agent is known, an error is an answer of the tool's own type.
 
     Raises:
         Refused: as `agent_of`; `form_invalid` if there is no such tool.
     """
     if form.tool not in forms.TOOLS:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"Unknown tool {form.tool!r:.40}. Available tools: {', '.join(forms.TOOLS)}.", 422
         )
 
-    def begun() -> _Call:
+    def begun() -> _ToolCall:
         agent = agent_of(at.core, form)
         kept = form.arguments if len(msgspec.json.encode(form.arguments)) <= ARGUMENTS_BYTES_MAX else {}
         request = AgentRequest(
@@ -75,7 +95,7 @@ async def call_tool(at: RequestContext, form: AgentForm) -> ToolAnswer:
         requests_of(at.core).save(request)
         defaults = partial(step_requests.defaults_of, at.core, at.surroundings.config)
         calls, is_counted = at.surroundings.runners.calls, form.tool in ("query", "make")
-        return _Call(at.service, calls, defaults, agent, request, is_counted, at=at, tickets=form.tickets)
+        return _ToolCall(at.service, calls, defaults, agent, request, is_counted, at=at, tickets=form.tickets)
 
     async with at.surroundings.runners.calls.turn("", is_counted=True):
         call = await at.service.call(begun)
@@ -88,11 +108,11 @@ def _parse_arguments(tool: str, arguments: dict[str, Any]) -> Any:
         return msgspec.convert(arguments, wanted, strict=False)
     except msgspec.ValidationError as exc:
         hint = f"{tool} accepts these arguments: {', '.join(wanted.__struct_fields__)}."
-        raise Refused("arguments_wrong", misfit(exc, arguments), 422, hint) from exc
+        raise RequestRefusedError("arguments_wrong", misfit(exc, arguments), 422, hint) from exc
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Call(PermittedCall):
+class _ToolCall(PermittedCall):
     """One request of an agent. Each tool is a method."""
 
     at: RequestContext
@@ -101,23 +121,23 @@ class _Call(PermittedCall):
     async def _require_in_force(self) -> None:
         try:
             await self._in_core(self.agent.require_in_force)
-        except Refused:
+        except RequestRefusedError:
             self.at.surroundings.runners.end(self.request.credential)
             raise
 
-    async def kept(self, tool: Callable[[], Any]) -> ToolAnswer:
+    async def kept(self, tool: Callable[[], Any]) -> ToolResponse:
         """Run a tool if the agent's credential is in force, before and after. Store the request's outcome."""
         request = self.request
         request.detail = ""
         try:
             await self._require_in_force()
             try:
-                answer: ToolAnswer = await tool()
+                answer: ToolResponse = await tool()
             finally:
                 # Also an error may quote data. A version that was recorded in time stands.
                 if not request.version:
                     await self._require_in_force()
-        except Refused as exc:
+        except RequestRefusedError as exc:
             detail = Cell(exc.done.detail) if isinstance(exc, _JobError) and exc.done.detail else None
             request.detail = exc.done.private or exc.message if isinstance(exc, _JobError) else exc.message
             kind = forms.TOOLS[request.tool][1]
@@ -125,22 +145,22 @@ class _Call(PermittedCall):
         except trio.Cancelled:
             # A deferred request goes on waiting, for the next call of `wait`.
             if request.outcome != "defer":
-                await self._save(ToolAnswer(outcome="error", code="cancelled"))
+                await self._save(ToolResponse(outcome="error", code="cancelled"))
             raise
         await self._save(answer)
         return replace(answer, request=answer.request or request.id)
 
-    async def _save(self, answer: ToolAnswer) -> None:
+    async def _save(self, answer: ToolResponse) -> None:
         request = self.request
         request.outcome = answer.outcome
         request.code = answer.code or (
             answer.because[0].code if answer.because and answer.outcome == "refuse" else ""
         )
-        request.rows = len(answer.rows) or answer.rows_made if isinstance(answer, ResultAnswer) else 0
+        request.rows = len(answer.rows) or answer.rows_made if isinstance(answer, QueryToolResponse) else 0
         request.tickets = request.tickets if request.opens or answer.outcome == "defer" else ""
         await self.at.service.call(requests_of(self.at.core).save, request)
 
-    async def _run_job(self, job: Job, hint: str = "") -> Done:
+    async def _run_job(self, job: Job, hint: str = "") -> JobResult:
         done = await self.at.surroundings.runners.do(self.request.credential, job)
         if done.code:
             raise _JobError(done, hint if done.code == "sql_wrong" else "")
@@ -152,13 +172,13 @@ class _Call(PermittedCall):
 
     # Looking
 
-    async def assets(self, wanted: forms.Assets) -> ToolAnswer:
+    async def assets(self, wanted: forms.AssetsArguments) -> ToolResponse:
         agent, member = self.agent, self.agent.first.member
         self._set_purpose(wanted.purpose)
         for service in self.at.service.all():
             await step_requests.fetch_partner_heads(service)
         shown: list[forms.AgentTable] = []
-        described: list[Described] = []
+        described: list[TableToDescribe] = []
         after, size, cut = wanted.after and asset_id(agent.core, wanted.after), 0, False
         for name in await self._in_core(catalogue.asset_names, agent):
             if name > after and wanted.containing.lower() in named_here(agent.core, name).lower():
@@ -169,7 +189,7 @@ class _Call(PermittedCall):
                     break
                 shown, described = shown + listed, described + readable
         types = await self._column_types(described)
-        return AssetsAnswer(
+        return AssetsToolResponse(
             tables=[
                 tool_responses.with_types(table, types.get(asset_id(agent.core, table.asset), {}))
                 for table in shown
@@ -188,12 +208,12 @@ class _Call(PermittedCall):
             requests_left=await self._in_core(agent.requests_left),
         )
 
-    def _catalogue_entry(self, asset: str) -> tuple[list[forms.AgentTable], list[Described]]:
+    def _catalogue_entry(self, asset: str) -> tuple[list[forms.AgentTable], list[TableToDescribe]]:
         """A table as it is listed, unless it would be refused. Its types are read only if it would be permitted."""
         try:
             table = catalogue.table_of(self.agent, asset)
             explanation, shown = self._explain_tables([table], None)
-        except Refused as exc:
+        except RequestRefusedError as exc:
             if exc.code.startswith("purpose_"):
                 raise
             return [], []
@@ -201,16 +221,16 @@ class _Call(PermittedCall):
         described = (table.described(output, self.agent.realm) for output in outputs)
         return [entry for entry in shown if entry.outcome != "refuse"], list(filter(None, described))
 
-    async def _column_types(self, tables: list[Described]) -> dict[str, dict[str, str]]:
+    async def _column_types(self, tables: list[TableToDescribe]) -> dict[str, dict[str, str]]:
         """The types of columns by asset, if the runner is free and can read them."""
         if tables and not self.at.surroundings.runners.is_busy(self.request.credential):
-            with suppress(Refused):
-                return (await self._run_job(Describe(tables))).types
+            with suppress(RequestRefusedError):
+                return (await self._run_job(DescribeJob(tables))).types
         return {}
 
     def _explain_tables(
-        self, tables: Sequence[Table], context: ContextForm | None
-    ) -> tuple[ExplainAnswer, list[Any]]:
+        self, tables: Sequence[QueryTable], context: StepMeasurement | None
+    ) -> tuple[ExplainResponse, list[Any]]:
         member = self.agent.first.member
         step = catalogue.extract_step(catalogue.step_of(self.request, tables, context), tables, member)
         explanation = self._explain_step(step)
@@ -219,16 +239,16 @@ class _Call(PermittedCall):
             for table in tables
         ]
 
-    def _explain_step(self, step: StepForm) -> ExplainAnswer:
+    def _explain_step(self, step: StepRequest) -> ExplainResponse:
         return explain_step(self.at.core, step, self.defaults(), self.at.service.reachable())
 
-    async def explain(self, wanted: forms.Explain) -> ToolAnswer:
+    async def explain(self, wanted: forms.ExplainArguments) -> ToolResponse:
         self._set_purpose(wanted.purpose)
         parsed, _, tables = await self._parse_and_find_tables(wanted.sql)
 
-        def explained() -> ToolAnswer:
+        def explained() -> ToolResponse:
             self.request.statement = catalogue.statement_of(self.at.surroundings.home, wanted.sql)
-            agent, parts, shown = self.agent, list[tuple[ExplainAnswer, list[str]]](), list[Any]()
+            agent, parts, shown = self.agent, list[tuple[ExplainResponse, list[str]]](), list[Any]()
             if tables:
                 answer, shown = self._explain_tables(tables, parsed.context)
                 parts.append((answer, [extract_of(agent.first.member, table.asset) for table in tables]))
@@ -238,7 +258,7 @@ class _Call(PermittedCall):
                 parts.append((self._explain_step(catalogue.result_step(step, asset, None)), [asset]))
             outcomes = {"execute", *(tool_responses.outcome_of(part) for part, _ in parts)}
             order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
-            return AssetsAnswer(
+            return AssetsToolResponse(
                 outcome=next(outcome for outcome in order if outcome in outcomes),
                 tables=shown,
                 because=distinct(r for part, _ in parts for r in tool_responses.because(part)),
@@ -249,25 +269,25 @@ class _Call(PermittedCall):
 
         return await self._in_core(explained)
 
-    async def why(self, wanted: forms.Why) -> ToolAnswer:
+    async def why(self, wanted: forms.WhyArguments) -> ToolResponse:
         if bool(wanted.request) == bool(wanted.asset):
-            raise Refused("arguments_wrong", "Specify exactly one of `request` and `asset`.", 422)
+            raise RequestRefusedError("arguments_wrong", "Specify exactly one of `request` and `asset`.", 422)
         if wanted.asset:
             return await self._in_core(
                 tool_responses.why_made, *await self._fetch_newest_version(wanted.asset)
             )
         earlier = await self._own_earlier_request(wanted.request)
         if not earlier.intents:
-            return forms.WhyAnswer(
+            return forms.WhyToolResponse(
                 message=(
                     "This request was never put to a vote. Its outcome was"
                     f" {earlier.code or earlier.outcome}."
                 )
             )
         decision = await step_requests.wait(self.at.service, bytes.fromhex(earlier.intents[-1]), 0)
-        return await self._in_core(self._with_decision, forms.WhyAnswer(votes=decision.votes), decision)
+        return await self._in_core(self._with_decision, forms.WhyToolResponse(votes=decision.votes), decision)
 
-    async def lineage(self, wanted: forms.Origins) -> ToolAnswer:
+    async def lineage(self, wanted: forms.LineageArguments) -> ToolResponse:
         return await self._in_core(
             tool_responses.lineage_of, self.agent, *await self._fetch_newest_version(wanted.asset)
         )
@@ -279,10 +299,10 @@ class _Call(PermittedCall):
     async def _own_earlier_request(self, request: str) -> AgentRequest:
         earlier = await self._in_core(requests_of(self.at.core).get, request)
         if earlier is None or earlier.agent != self.agent.subject:
-            raise Refused("request_unknown", f"You have no request with the ID {request!r}.", 404)
+            raise RequestRefusedError("request_unknown", f"You have no request with the ID {request!r}.", 404)
         return earlier
 
-    def _with_decision(self, answer: ToolAnswer, step_answer: StepAnswer) -> ToolAnswer:
+    def _with_decision(self, answer: ToolResponse, step_answer: StepResponse) -> ToolResponse:
         core, intent = self.at.core, bytes.fromhex(step_answer.intent)
         asked = core.coalitions.holder(intent, core).holdings.get(intent, Intent)
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
@@ -298,7 +318,7 @@ class _Call(PermittedCall):
 
     # Working
 
-    async def query(self, wanted: forms.Query | forms.Make) -> ToolAnswer:
+    async def query(self, wanted: forms.QueryArguments | forms.MakeArguments) -> ToolResponse:
         request = self.request
         self._set_purpose(wanted.purpose)
 
@@ -312,7 +332,7 @@ class _Call(PermittedCall):
 
     make = query
 
-    async def wait(self, wanted: forms.Wait) -> ToolAnswer:
+    async def wait(self, wanted: forms.WaitArguments) -> ToolResponse:
         # Check the request's agent first: `waiting` cancels an earlier call, which must not be another agent's.
         await self._own_earlier_request(wanted.request)
         ends = trio.current_time() + wanted.seconds
@@ -320,7 +340,7 @@ class _Call(PermittedCall):
             earlier = await self._own_earlier_request(wanted.request)
             if earlier.outcome != "defer" or earlier.statement is None:
                 message = f"This request is not pending. Its outcome was {earlier.code or earlier.outcome}."
-                raise Refused(
+                raise RequestRefusedError(
                     "request_over",
                     message,
                     409,
@@ -333,30 +353,34 @@ class _Call(PermittedCall):
             answer = await call.resumed(ends)
             self.request.version = earlier.version
             return answer
-        raise Refused(
+        raise RequestRefusedError(
             "request_over",
             "A newer call is now waiting for this request.",
             409,
             "Use the result of that call.",
         )
 
-    async def resumed(self, ends: float) -> ToolAnswer:
+    async def resumed(self, ends: float) -> ToolResponse:
         """Go on with a deferred request."""
         wanted = _parse_arguments(self.request.tool, self.request.arguments)
         return await self.kept(partial(self._work, wanted, ends))
 
-    async def _parse_and_find_tables(self, sql: str) -> tuple[Done, list[tuple[list[str], str]], list[Table]]:
+    async def _parse_and_find_tables(
+        self, sql: str
+    ) -> tuple[JobResult, list[tuple[list[str], str]], list[QueryTable]]:
         """A statement with the assets behind its names, and their newest versions."""
         agent = self.agent
-        parsed = await self._run_job(Parse(sql))
+        parsed = await self._run_job(ParseJob(sql))
         if len(parsed.names) > TABLES_MAX:
-            raise Refused("arguments_wrong", f"The statement references more than {TABLES_MAX} tables.", 422)
+            raise RequestRefusedError(
+                "arguments_wrong", f"The statement references more than {TABLES_MAX} tables.", 422
+            )
 
-        def named() -> tuple[list[tuple[list[str], str]], StepForm]:
+        def named() -> tuple[list[tuple[list[str], str]], StepRequest]:
             names = list(catalogue.assets_named(agent, parsed.names))
             assets = {asset for _, asset in names if agent.reads(asset)}
             slots = [
-                InputForm(asset, key)
+                InputSpec(asset, key)
                 for asset in assets
                 if agent.core.identity.member != member_of(asset)
                 for key in catalogue.partitions_of(agent, asset) or [""]
@@ -371,29 +395,33 @@ class _Call(PermittedCall):
         self.request.versions = await self._in_core(lambda: {table.asset: table.ids() for table in tables})
         return parsed, names, tables
 
-    async def _work(self, wanted: forms.Query | forms.Make, ends: float | None) -> ToolAnswer:
+    async def _work(
+        self, wanted: forms.QueryArguments | forms.MakeArguments, ends: float | None
+    ) -> ToolResponse:
         """Go on with a query or a make as far as it is permitted. It waits for a deferral until `ends`."""
         asset = ""
-        if isinstance(wanted, forms.Make):
+        if isinstance(wanted, forms.MakeArguments):
             asset = await self._in_core(catalogue.asset_to_make, self.agent, wanted.asset)
         if asset and not self.at.surroundings.config.agents_results:
-            raise Refused(
+            raise RequestRefusedError(
                 "agents_off",
                 "This node is not configured to store results.",
                 409,
                 "The operator must set `results` under [agents] in node.toml.",
             )
         for _ in range(TRIES_MAX):
-            with suppress(OutdatedError):
+            with suppress(StaleDecisionError):
                 return await self._try_work(wanted, asset, ends)
-        raise Refused(
+        raise RequestRefusedError(
             "inputs_changed",
             "The call could not finish, because a policy decision or a list used to filter rows kept"
             " changing during the call.",
             hint="Try again.",
         )
 
-    async def _try_work(self, wanted: forms.Query | forms.Make, asset: str, ends: float | None) -> ToolAnswer:
+    async def _try_work(
+        self, wanted: forms.QueryArguments | forms.MakeArguments, asset: str, ends: float | None
+    ) -> ToolResponse:
         """Have the extract permitted, and run the statement. For `make`, have the result permitted, too.
 
         Raises `OutdatedError` if a list or a decision has changed meanwhile, so that `_work` tries again.
@@ -402,26 +430,26 @@ class _Call(PermittedCall):
         parsed, names, tables = await self._parse_and_find_tables(wanted.sql)
         lists = await self._in_core(self._lists, tables, asset)
 
-        async def require_standing(*decided: Permitted, may_have_waited: bool) -> None:
+        async def require_standing(*decided: PermittedStep, may_have_waited: bool) -> None:
             for permit in decided:
                 await self._require_standing(permit, may_have_waited=may_have_waited)
             if lists != await self._in_core(self._lists, tables, asset):
-                raise OutdatedError
+                raise StaleDecisionError
 
         extract, opened = await self._extract(tables, parsed.context, ends)
         if tables and extract.answer.outcome not in PERMITTED:
-            return await self._in_core(self._with_decision, ResultAnswer(), extract.answer)
+            return await self._in_core(self._with_decision, QueryToolResponse(), extract.answer)
         if ends is not None:
             await require_standing(extract, may_have_waited=True)
         described = await self._in_core(lambda: [table.opened() for table in opened])
         outdated = sorted({*self.outdated} - {extract.answer.intent})
-        job = Run(wanted.sql, extract, described, names, outdated=outdated)
+        job = QueryJob(wanted.sql, extract, described, names, outdated=outdated)
         hint = (
             "The policy withholds some columns. Call `explain` to find out why."
             if extract.answer.outcome == "restrict"
             else ""
         )
-        if isinstance(wanted, forms.Query):
+        if isinstance(wanted, forms.QueryArguments):
             rows = min(wanted.rows, await self._in_core(self.agent.rows_max))
             size = forms.BYTES_MAX if wanted.rows > forms.ROWS_USUAL else forms.BYTES_USUAL
             job = msgspec.structs.replace(job, rows=rows, rows_bytes=size)
@@ -433,13 +461,13 @@ class _Call(PermittedCall):
                 await require_standing(extract, may_have_waited=False)
                 await self._in_core(clear_extract, self.at.core, extract.answer)
             if exc.code in ("permit_expired", "adverse_held"):
-                raise OutdatedError from exc
+                raise StaleDecisionError from exc
             if len(opened) > len(tables) and exc.code not in OF_STATEMENT:
                 # A table that this statement does not name may be at fault.
                 self.outdated.append(extract.answer.intent)
-                raise OutdatedError from exc
+                raise StaleDecisionError from exc
             raise
-        if isinstance(wanted, forms.Query):
+        if isinstance(wanted, forms.QueryArguments):
             await require_standing(extract, may_have_waited=False)
             return await self._in_core(
                 lambda: self._rows(clear_extract(self.at.core, extract.answer), done, tables, extract.answer)
@@ -447,9 +475,9 @@ class _Call(PermittedCall):
         step = catalogue.result_step(catalogue.step_of(request, tables, parsed.context), asset, done.notes)
         decision = await self._submitted(step, ends)
         if decision.outcome not in PERMITTED:
-            return await self._in_core(self._with_decision, ResultAnswer(), decision)
-        await require_standing(extract, Permitted(step, decision), may_have_waited=ends is not None)
-        done = await self._run_job(msgspec.structs.replace(job, make=Permitted(step, decision)))
+            return await self._in_core(self._with_decision, QueryToolResponse(), decision)
+        await require_standing(extract, PermittedStep(step, decision), may_have_waited=ends is not None)
+        done = await self._run_job(msgspec.structs.replace(job, make=PermittedStep(step, decision)))
         request.version = done.version
         if extract.answer.outcome == "restrict":
             causes = [*extract.answer.causes, *decision.causes]
@@ -458,10 +486,16 @@ class _Call(PermittedCall):
         return await self._in_core(self._result, done, tables, asset, decision)
 
     def _rows(
-        self, cleared: Cleared[Literal["extract"]], done: Done, tables: list[Table], extract: StepAnswer
-    ) -> ToolAnswer:
+        self,
+        cleared: AccessGrant[Literal["extract"]],
+        done: JobResult,
+        tables: list[QueryTable],
+        extract: StepResponse,
+    ) -> ToolResponse:
         del cleared
         return self._result(done, tables, "", extract)
 
-    def _result(self, done: Done, tables: list[Table], asset: str, answer: StepAnswer) -> ToolAnswer:
+    def _result(
+        self, done: JobResult, tables: list[QueryTable], asset: str, answer: StepResponse
+    ) -> ToolResponse:
         return self._with_decision(tool_responses.result_of(self.agent, done, tables, asset), answer)

@@ -34,12 +34,12 @@ from comity.node.api import (
     share_routes,
     subject_routes,
 )
-from comity.node.api.access import ApiAccess
+from comity.node.api.access import AccessControlMiddleware
 from comity.node.api.context import RequestContext, json_answer
 from comity.node.api.openapi import CONVENTIONS, document
 from comity.node.api.operations import Operation
-from comity.node.api.worker_port import WorkersAccess
-from comity.node.client.problems import Problem, Refused
+from comity.node.api.worker_port import WorkerAccessMiddleware
+from comity.node.client.problems import ErrorResponse, RequestRefusedError
 from comity.protocol.errors import ComityError, DecodeError, TransportError, VerificationError
 
 _OPERATIONS: Final = (
@@ -74,7 +74,7 @@ def api_document() -> dict[str, Any]:
     return document({"title": "Comity node", "version": __version__, "description": CONVENTIONS}, _OPERATIONS)
 
 
-def create_app(context: RequestContext) -> ApiAccess:
+def create_app(context: RequestContext) -> AccessControlMiddleware:
     """The application of the local API, behind its access control."""
 
     async def described() -> Response:
@@ -82,14 +82,16 @@ def create_app(context: RequestContext) -> ApiAccess:
 
     app = application([*_OPERATIONS, Operation("GET", "/openapi.json", described)])
     app.state.desk = context
-    return ApiAccess(app, context.surroundings.tokens, context.surroundings.facts.count_request)
+    return AccessControlMiddleware(app, context.surroundings.tokens, context.surroundings.facts.count_request)
 
 
-def create_worker_app(context: RequestContext) -> WorkersAccess:
+def create_worker_app(context: RequestContext) -> WorkerAccessMiddleware:
     """The application for workers: the operations of the bridge and of agents, and no list of the others."""
     app = application(operation for operation in _OPERATIONS if operation.tag in ("bridge", "agent"))
     app.state.desk = context
-    return WorkersAccess(app, context.surroundings.home, context.core.clock, context.surroundings.facts)
+    return WorkerAccessMiddleware(
+        app, context.surroundings.home, context.core.clock, context.surroundings.facts
+    )
 
 
 def application(operations: Iterable[Operation]) -> Starlette:
@@ -98,19 +100,21 @@ def application(operations: Iterable[Operation]) -> Starlette:
     return Starlette(routes=[operation.route for operation in operations], exception_handlers=handlers)
 
 
-def _problem(status: int, problem: Problem) -> Response:
+def _problem(status: int, problem: ErrorResponse) -> Response:
     return Response(msgspec.json.encode(problem), status_code=status, media_type="application/json")
 
 
 async def _on_error(request: Request, exc: Exception) -> Response:
-    if isinstance(exc, Refused):
-        return _problem(exc.status, Problem(exc.code, exc.message, exc.hint))
+    if isinstance(exc, RequestRefusedError):
+        return _problem(exc.status, ErrorResponse(exc.code, exc.message, exc.hint))
     if isinstance(exc, HTTPException):
-        return _problem(exc.status_code, Problem(HTTPStatus(exc.status_code).name.lower(), str(exc.detail)))
+        return _problem(
+            exc.status_code, ErrorResponse(HTTPStatus(exc.status_code).name.lower(), str(exc.detail))
+        )
     if isinstance(exc, DecodeError | VerificationError):
-        return _problem(422, Problem("form_invalid", str(exc)))
+        return _problem(422, ErrorResponse("form_invalid", str(exc)))
     if isinstance(exc, TransportError):
-        return _problem(503, Problem("no_quorum", str(exc)))
+        return _problem(503, ErrorResponse("no_quorum", str(exc)))
     return await _on_fault(request, exc)
 
 
@@ -119,7 +123,7 @@ async def _on_fault(request: Request, exc: Exception) -> Response:
     log.error("request_failed", path=request.url.path, error=type(exc).__name__, detail=str(exc))
     return _problem(
         500,
-        Problem(
+        ErrorResponse(
             "node_fault",
             "The node encountered an internal error while handling this request.",
             "Check the node's log for details.",

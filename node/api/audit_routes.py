@@ -15,28 +15,28 @@ import trio
 from starlette.responses import Response
 
 from comity.attestation.authority.verification import verify
-from comity.node.api.context import In, Unsigned, id_of, json_answer, routes_for
+from comity.node.api.context import CoalitionContextParam, Unsigned, id_of, json_answer, routes_for
 from comity.node.client.audit_client import (
     FETCH_S,
-    Checkpointed,
-    Fetched,
-    FetchForm,
+    CheckpointResponse,
+    FetchRecordsRequest,
+    FetchRecordsResponse,
     MissingIntent,
-    VotesChecked,
+    VoteComparisonResponse,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.decision_inputs.record_dependencies import with_dependencies
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.frames import (
-    Answer,
-    AskVotesFrame,
     FetchFrame,
-    Lost,
+    HistoryCursor,
+    PeerRequest,
+    PeerResponse,
     RecordsFrame,
-    Request,
-    VotesFrame,
+    VoteHistoryFrame,
+    VoteHistoryRequestFrame,
     decode_answer,
     encode_frame,
 )
@@ -44,7 +44,7 @@ from comity.protocol.limits import FETCH_IDS_MAX, INT_MAX
 from comity.protocol.serialization.envelope import decode_record
 
 routes = routes_for("reader")
-Place = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]
+PageCursor = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]
 TOGETHER = 128
 """Records whose dependencies are followed together. Other work waits meanwhile."""
 ON_ITS_WAY_S: Final = 10
@@ -52,18 +52,22 @@ ON_ITS_WAY_S: Final = 10
 ASSETS_NAMED: Final = 5
 
 
-@routes.get("/members/{member}/votes", VotesChecked)
+@routes.get("/members/{member}/votes", VoteComparisonResponse)
 async def votes(
-    at: In, member: str, since: Unsigned = 0, before: Unsigned = INT_MAX, place: Place = ""
+    at: CoalitionContextParam,
+    member: str,
+    since: Unsigned = 0,
+    before: Unsigned = INT_MAX,
+    place: PageCursor = "",
 ) -> Response:
     """List the intents that another member voted on but that are missing from this node."""
     until, _, last = place.partition("-")
-    wanted = Lost(int(until) if until else before, since, bytes.fromhex(last) or None)
+    wanted = HistoryCursor(int(until) if until else before, since, bytes.fromhex(last) or None)
     return json_answer(await _check_votes(at.service, member, wanted))
 
 
-@routes.post("/fetches", Fetched)
-async def fetch(at: In, form: FetchForm) -> Response:
+@routes.post("/fetches", FetchRecordsResponse)
+async def fetch(at: CoalitionContextParam, form: FetchRecordsRequest) -> Response:
     """Fetch records and their dependencies from other members."""
     ids, missing = [id_of(text) for text in form.ids], 0
     end = trio.current_time() + FETCH_S
@@ -73,8 +77,8 @@ async def fetch(at: In, form: FetchForm) -> Response:
     return json_answer({"missing": missing})
 
 
-@routes.post("/checkpoints", Checkpointed)
-async def checkpoint(at: In) -> Response:
+@routes.post("/checkpoints", CheckpointResponse)
+async def checkpoint(at: CoalitionContextParam) -> Response:
     """Sign a checkpoint if the node's log has grown, and ask all witnesses to cosign the latest one."""
     asked = await at.surroundings.witnessing.refresh()
     problems = {name: problem for name, problem in asked.items() if problem}
@@ -85,14 +89,16 @@ def _missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes, ...]
     return with_dependencies(ids, core.holdings.get)[1]
 
 
-async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChecked:
+async def _check_votes(
+    service: CoalitionService, member: str, wanted: HistoryCursor
+) -> VoteComparisonResponse:
     """Ask a member for some of its votes, and name the intents among them that are not held. Nothing is stored.
 
     An intent counts as missing only if the member shows it, with the signature of its author.
     """
     core = service.core
-    frame = await _ask_member(service, member, AskVotesFrame(wanted))
-    if not isinstance(frame, VotesFrame):
+    frame = await _ask_member(service, member, VoteHistoryRequestFrame(wanted))
+    if not isinstance(frame, VoteHistoryFrame):
         problem = "its node runs a version of Comity that cannot list its votes"
         if frame is None:
             problem = "its node did not respond"
@@ -115,7 +121,7 @@ async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChec
     }
 
 
-async def _ask_member(service: Service, member: str, request: Request) -> Answer | None:
+async def _ask_member(service: CoalitionService, member: str, request: PeerRequest) -> PeerResponse | None:
     try:
         return decode_answer(await service.answer_of(member, encode_frame(request)))
     except DecodeError:

@@ -9,10 +9,10 @@ import trio
 
 from comity.attestation.evaluation.evidence import challengers_needed
 from comity.node.core.challenges import RENEW_S, taken_challenge
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.evidence import is_challenged, rules_read_freshness
 from comity.protocol.bodies.execution import Challenge
-from comity.protocol.exchange.frames import AskChallengeFrame, encode_frame
+from comity.protocol.exchange.frames import ChallengeRequestFrame, encode_frame
 from comity.protocol.serialization.verified import VerifiedRecord
 
 NEEDED_S: Final = 3.0
@@ -22,7 +22,7 @@ WANTED_S: Final = 0.5
 
 
 async def challenges_of(
-    service: Service, frame: AskChallengeFrame, within_s: float = NEEDED_S
+    service: CoalitionService, frame: ChallengeRequestFrame, within_s: float = NEEDED_S
 ) -> list[VerifiedRecord[Challenge]]:
     """The challenges of f+1 other members, or of fewer if the time is over.
 
@@ -45,7 +45,7 @@ async def challenges_of(
     return sorted(challenges, key=lambda challenge: challenge.id)
 
 
-async def recent_challenges(service: Service) -> list[bytes]:
+async def recent_challenges(service: CoalitionService) -> list[bytes]:
     """The ids of the challenges that steps share, after they were replaced if they are old or too few."""
     core, recent = service.core, service.core.challenges
 
@@ -60,6 +60,6 @@ async def recent_challenges(service: Service) -> list[bytes]:
         return WANTED_S if is_old else 0.0
 
     if service.connected() and (within_s := await service.call(wait_s)):
-        challenges = await challenges_of(service, AskChallengeFrame(), within_s)
+        challenges = await challenges_of(service, ChallengeRequestFrame(), within_s)
         recent.ids, recent.asked_at = tuple(record.id for record in challenges), core.clock.now()
     return list(recent.ids)

@@ -15,29 +15,29 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.node.agents.runners import Runners
-from comity.node.api.operations import FromRequest, Operations
+from comity.node.agents.runners import RunnerManager
+from comity.node.api.operations import FromRequest, OperationGroup
 from comity.node.api.request_coalition import core_knowing, core_named
 from comity.node.api.share_service import ShareService
 from comity.node.api.unavailable_coalitions import require_none_out
-from comity.node.api.unpublished_rules import ProjectRules
+from comity.node.api.unpublished_rules import ProjectPolicyChecker
 from comity.node.api.worker_scope import require_within
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.coalition.invitations import Invitations
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.coalition.invitations import InvitationServer
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.core.witnessing import WitnessTask
 from comity.node.derived_state import record_lookup
 from comity.node.intents.runs.audit_mode_counting import AuditModeCounter
-from comity.node.intents.runs.launches import RefusedRepeats
+from comity.node.intents.runs.launches import RefusalBackoff
 from comity.node.node_dir.config import Config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import WorkerToken
 from comity.node.pooling.site import Site
-from comity.node.telemetry.metrics_at_scrape import Facts
+from comity.node.telemetry.metrics_at_scrape import MetricsExporter
 from comity.node.views import lineage as ancestry
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
@@ -50,8 +50,8 @@ RecordId: TypeAlias = Annotated[
 """The pattern is only for the OpenAPI document. `id_of` checks ids, because its message says more."""
 Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
 Tier: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=3)]
-Visitor: TypeAlias = Literal["agent", "bridge", "reader", "operator"]
-PageRole: TypeAlias = Literal["operator", "reader"]
+RouteRole: TypeAlias = Literal["agent", "bridge", "reader", "operator"]
+WebUiRole: TypeAlias = Literal["operator", "reader"]
 
 CODE_S: Final = 120.0
 """How long a link to the web page works."""
@@ -59,7 +59,7 @@ FETCH_S: Final = 20.0
 """How long a bundle or a lineage may wait for records of other members."""
 REPEATS_S_MAX: Final = 86_400.0
 """The bridge repeats a request for an hour at most."""
-ADMITTED: Final[Mapping[Visitor, tuple[str, ...]]] = {
+ADMITTED: Final[Mapping[RouteRole, tuple[str, ...]]] = {
     "agent": ("agent", "bridge"),
     "bridge": ("bridge",),
     "reader": ("reader", "operator"),
@@ -91,14 +91,14 @@ class ApiDependencies:
     addresses: Callable[[], dict[str, tuple[str, ...]]]
     listens: Callable[[], tuple[str, ...]]
     seen: Callable[[], Mapping[str, PeerConnection]]
-    facts: Facts
-    page_link: Callable[[PageRole], str]
-    home: Home
+    facts: MetricsExporter
+    page_link: Callable[[WebUiRole], str]
+    home: NodeDirectory
     desks: Mapping[bytes, RequestContext]
     open_joined: Callable[[], Awaitable[None]]
-    runners: Runners
+    runners: RunnerManager
     witnessing: WitnessTask
-    invitations: Invitations
+    invitations: InvitationServer
     site: Site
     sharing: ShareService
 
@@ -114,11 +114,11 @@ class RequestContext:
         repeats_s: how many seconds ago the request was sent first; None if it is sent for the first time.
     """
 
-    service: Service
+    service: CoalitionService
     surroundings: ApiDependencies
-    repeats: RefusedRepeats = field(default_factory=RefusedRepeats)
+    repeats: RefusalBackoff = field(default_factory=RefusalBackoff)
     observer: AuditModeCounter = field(default_factory=AuditModeCounter)
-    project_rules: ProjectRules = field(default_factory=ProjectRules)
+    project_rules: ProjectPolicyChecker = field(default_factory=ProjectPolicyChecker)
     worker: WorkerToken | None = None
     repeats_s: float | None = None
 
@@ -145,7 +145,9 @@ class RequestContext:
             return self
         context = self.surroundings.desks.get(core.coalition)
         if context is None:
-            raise Refused("starting", f"The node is still loading the coalition {core.name}.", 503)
+            raise RequestRefusedError(
+                "starting", f"The node is still loading the coalition {core.name}.", 503
+            )
         return replace(context, worker=self.worker, repeats_s=self.repeats_s)
 
     async def named(self, coalition: str) -> RequestContext:
@@ -179,7 +181,7 @@ class RequestContext:
         return record_id
 
 
-async def in_turns(service: Service, reading: Iterator[T | None]) -> T:
+async def in_turns(service: CoalitionService, reading: Iterator[T | None]) -> T:
     """The answer of a generator of the core that yields None while it reads, so that other work gets its turn."""
     answer: T | None = None
     while answer is None:
@@ -187,7 +189,7 @@ async def in_turns(service: Service, reading: Iterator[T | None]) -> T:
     return answer
 
 
-async def fetch_lineage(service: Service, name: str, partition: str | None = None) -> bytes:
+async def fetch_lineage(service: CoalitionService, name: str, partition: str | None = None) -> bytes:
     """The record that a name stands for. Its dependencies are fetched from members that are online."""
     core = service.core
     target = await service.call(record_lookup.target_of, core, name, partition)
@@ -212,7 +214,7 @@ def _repeats_seconds(text: str) -> float:
     except ValueError:
         value = -1.0
     if not 0.0 <= value <= REPEATS_S_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"The HTTP header {REPEATS} must be between 0 and {REPEATS_S_MAX:g} seconds.", 422
         )
     return value
@@ -223,26 +225,26 @@ async def _coalition_context(request: Request) -> RequestContext:
     return await (await _node_context(request)).meant(request, subject)
 
 
-At: TypeAlias = Annotated[RequestContext, FromRequest(_node_context)]
+NodeContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_node_context)]
 """The parameter by which a route gets the whole node. The context is that of the first coalition."""
-In: TypeAlias = Annotated[RequestContext, FromRequest(_coalition_context)]
+CoalitionContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_coalition_context)]
 """The parameter by which a route gets the coalition that the request names, or that knows what its path names."""
 
 
-def routes_for(visitor: Visitor, prefix: str = "/v1") -> Operations:
+def routes_for(visitor: RouteRole, prefix: str = "/v1") -> OperationGroup:
     """Operations for a role. Another role is refused with `role_forbidden`."""
     roles = ADMITTED[visitor]
 
     def check(request: Request) -> None:
         role = request.scope["state"]["role"]
         if role not in roles:
-            raise Refused(
+            raise RequestRefusedError(
                 "role_forbidden",
                 f"This endpoint requires the {' or '.join(roles)} role, but your token has the {role} role.",
                 403,
             )
 
-    return Operations(prefix, check, visitor)
+    return OperationGroup(prefix, check, visitor)
 
 
 def json_answer(value: object) -> Response:

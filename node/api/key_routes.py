@@ -9,17 +9,23 @@ from typing import Final
 
 from starlette.responses import Response
 
-from comity.node.api.context import At, json_answer, routes_for
-from comity.node.client.governance_schemas import ReleaseForm
-from comity.node.client.key_transport import KeysAnswer, KeysForm, SealedVersions
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.service import Service
+from comity.node.api.context import NodeContextParam, json_answer, routes_for
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.key_transport import KeysRequest, KeysResponse, SealedVersions
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.sealing import must_be_sealed
 from comity.node.intents.execution import sealing_keys
 from comity.node.messages.escaping import visible
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import AskKeysFrame, KeysFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import (
+    KeysFrame,
+    KeysRequestFrame,
+    ProblemFrame,
+    decode_answer,
+    encode_frame,
+)
 from comity.protocol.serialization.identifiers import member_of
 
 ANSWER_S: Final = 20.0
@@ -31,19 +37,19 @@ routes = routes_for("bridge")
 reader_routes = routes_for("reader")
 
 
-@routes.post("/keys", KeysAnswer)
-async def input_keys(at: At, form: KeysForm) -> Response:
+@routes.post("/keys", KeysResponse)
+async def input_keys(at: NodeContextParam, form: KeysRequest) -> Response:
     """Get the keys for sealed inputs from the members that wrote them."""
     # A worker gets keys under its own intents, and checks only versions that it could copy.
-    await at.admit(ReleaseForm(form.to_check, "") if form.to_check else id_in_form(form.intent, "intent"))
+    await at.admit(ReleaseRequest(form.to_check, "") if form.to_check else id_in_form(form.intent, "intent"))
     home = at.surroundings.home
     if form.to_check:
         worker = at.worker.name if at.worker is not None else ""
         return json_answer(
-            KeysAnswer([await at.service.call(sealing_keys.for_check, at.core, home, form, worker)])
+            KeysResponse([await at.service.call(sealing_keys.for_check, at.core, home, form, worker)])
         )
     wanted = await at.service.call(sealing_keys.for_step, at.core, home, form)
-    answer = KeysAnswer(wanted.wrapped)
+    answer = KeysResponse(wanted.wrapped)
     for core, writer, request in wanted.requests:
         if writer in answer.waits_for:
             continue
@@ -54,7 +60,7 @@ async def input_keys(at: At, form: KeysForm) -> Response:
     return json_answer(answer)
 
 
-async def _from_writer(service: Service, writer: str, request: AskKeysFrame) -> bytes:
+async def _from_writer(service: CoalitionService, writer: str, request: KeysRequestFrame) -> bytes:
     """The wrapped keys from any node of a writer; empty if it is worth asking again.
 
     Raises:
@@ -71,18 +77,18 @@ async def _from_writer(service: Service, writer: str, request: AskKeysFrame) -> 
         problem = frame if isinstance(frame, ProblemFrame) else problem
     if problem.code in _PASSING:
         return b""
-    raise Refused(
+    raise RequestRefusedError(
         "key_refused", f"{writer} refused to provide the key: {visible(problem.detail or problem.code)}"
     )
 
 
 @reader_routes.post("/sealed-versions", SealedVersions)
-async def sealed_versions(at: At, form: SealedVersions) -> Response:
+async def sealed_versions(at: NodeContextParam, form: SealedVersions) -> Response:
     """Check which of the given versions from your organization must be sealed."""
 
     def is_sealed(version: bytes) -> bool | None:
         core = at.core.coalitions.holder(version, at.core)
-        record = core.holdings.get(version, Actuation)
+        record = core.holdings.get(version, MaterializationRecord)
         if record is None:
             return None
         return record.member == core.identity.member and must_be_sealed(core, record)

@@ -7,21 +7,21 @@ from itertools import islice
 import trio
 from starlette.responses import Response
 
-from comity.node.api.context import At, RequestContext, json_answer, routes_for
+from comity.node.api.context import NodeContextParam, RequestContext, json_answer, routes_for
 from comity.node.api.step_requests import defaults_of, prepare, wait
 from comity.node.api.worker_scope import is_within
 from comity.node.client.launch_schemas import (
     RUNS_ASKED_MAX,
-    EndedRunAnswer,
-    EndedRunForm,
-    LaunchAnswer,
-    LaunchForm,
-    RunStanding,
-    StandingsForm,
+    AbandonRunRequest,
+    AbandonRunResponse,
+    HeldRunStatus,
+    LaunchRequest,
+    LaunchResponse,
+    RunStatusRequest,
 )
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import StepAnswer
-from comity.node.core.service import Service
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import StepResponse
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state import held_run_lookup
 from comity.node.derived_state.evidence import has_device
 from comity.node.derived_state.step_responses import UNSETTLED
@@ -30,15 +30,15 @@ from comity.node.intents.runs import held_run_updates, launches
 routes = routes_for("bridge")
 
 
-@routes.post("/launches", LaunchAnswer)
-async def launch(at: At, form: LaunchForm) -> Response:
+@routes.post("/launches", LaunchResponse)
+async def launch(at: NodeContextParam, form: LaunchRequest) -> Response:
     """Request decisions on a run's steps before the run is launched."""
     await at.admit(form)
     launches.require_bounds(form)
     service, core, config, repeats = at.service, at.core, at.surroundings.config, at.repeats
     try:
         await prepare(service, *(launches.step_form(form, unit) for unit in (*form.steps, *form.later)))
-    except Refused as exc:
+    except RequestRefusedError as exc:
         if exc.code != "governance_missing":
             raise
     defaults = await service.call(defaults_of, core, config)
@@ -62,36 +62,36 @@ async def launch(at: At, form: LaunchForm) -> Response:
         await service.call(launches.explain_unit, core, form, unit, defaults, reachable)
         for unit in form.later
     ]
-    return json_answer(LaunchAnswer(decided, later, held_already))
+    return json_answer(LaunchResponse(decided, later, held_already))
 
 
-@routes.post("/launches/standings", list[RunStanding])
-async def standings(at: At, form: StandingsForm) -> Response:
+@routes.post("/launches/standings", list[HeldRunStatus])
+async def standings(at: NodeContextParam, form: RunStatusRequest) -> Response:
     """Get the status of held runs."""
     if len(form.runs) > RUNS_ASKED_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"The request field `runs` can have at most {RUNS_ASKED_MAX} entries.", 422
         )
     return json_answer([await at.service.call(_standing, at, run) for run in form.runs])
 
 
 @routes.get("/launches/held", list[str])
-async def held(at: At) -> Response:
+async def held(at: NodeContextParam) -> Response:
     """List the runs that the node is tracking as held."""
     return await at.answer(_held_runs_by_last_poll, at)
 
 
-@routes.post("/launches/ended", EndedRunAnswer)
-async def ended(at: At, form: EndedRunForm) -> Response:
+@routes.post("/launches/ended", AbandonRunResponse)
+async def ended(at: NodeContextParam, form: AbandonRunRequest) -> Response:
     """End a held run, and withdraw any of its intents that no other run is waiting for."""
     await at.admit(form)
     return await at.answer(held_run_updates.end, at.core, form.run)
 
 
-def _standing(at: RequestContext, run: str) -> RunStanding:
+def _standing(at: RequestContext, run: str) -> HeldRunStatus:
     """A run outside the bounds of a worker's token is `unknown` to that worker."""
-    if at.worker is not None and not is_within(at.core, at.worker, EndedRunForm(run)):
-        return RunStanding(run, "unknown")
+    if at.worker is not None and not is_within(at.core, at.worker, AbandonRunRequest(run)):
+        return HeldRunStatus(run, "unknown")
     return launches.standing_of(at.core, run)
 
 
@@ -102,7 +102,9 @@ def _held_runs_by_last_poll(at: RequestContext) -> list[str]:
     return list(islice(runs, RUNS_ASKED_MAX))
 
 
-async def _wait_for_all(service: Service, answers: list[StepAnswer], wait_s: float) -> list[StepAnswer]:
+async def _wait_for_all(
+    service: CoalitionService, answers: list[StepResponse], wait_s: float
+) -> list[StepResponse]:
     """The same answers, after each is decided or the time is over."""
     decided = list(answers)
 

@@ -14,18 +14,18 @@ from prometheus_client import CONTENT_TYPE_LATEST
 
 from comity.node.api.access import Receive, Scope, Send, answer
 from comity.node.api.http_server import open_port, serve
-from comity.node.client.problems import Problem
-from comity.node.telemetry.metrics_at_scrape import Facts
+from comity.node.client.problems import ErrorResponse
+from comity.node.telemetry.metrics_at_scrape import MetricsExporter
 
 PATH: Final = "/metrics"
 CONNECTIONS_MAX: Final = 16
 """The number of connections: a few scrapers with one or two each."""
 
 
-class MetricsPort:
+class MetricsApp:
     """An application that answers `GET /metrics` and nothing else."""
 
-    def __init__(self, facts: Facts) -> None:
+    def __init__(self, facts: MetricsExporter) -> None:
         self._facts = facts
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -37,12 +37,12 @@ class MetricsPort:
         host = next((value.decode("latin-1") for name, value in scope["headers"] if name == b"host"), "")
         if not is_loopback_host(host):
             # The name of a web page may resolve to this machine (DNS rebinding). The Host header shows it.
-            await answer(send, 403, Problem("host_wrong", "Use a loopback address to request metrics."))
+            await answer(send, 403, ErrorResponse("host_wrong", "Use a loopback address to request metrics."))
         elif scope["path"] != PATH:
-            await answer(send, 404, Problem("not_found", f"Metrics are served at {PATH}."))
+            await answer(send, 404, ErrorResponse("not_found", f"Metrics are served at {PATH}."))
         elif scope["method"] not in ("GET", "HEAD"):
             await answer(
-                send, 405, Problem("method_not_allowed", "Metrics support only GET and HEAD requests.")
+                send, 405, ErrorResponse("method_not_allowed", "Metrics support only GET and HEAD requests.")
             )
         else:
             body = await self._facts.text()
@@ -65,8 +65,10 @@ def is_loopback_host(host: str) -> bool:
         return False
 
 
-async def serve_metrics(facts: Facts, where: str, *, task_status: trio.TaskStatus[tuple[str, int]]) -> None:
+async def serve_metrics(
+    facts: MetricsExporter, where: str, *, task_status: trio.TaskStatus[tuple[str, int]]
+) -> None:
     """Serve on a loopback port until cancelled. The task status is the address. Raises as `open_port`."""
     with open_port(where, "metrics_listen") as listener:
         task_status.started(listener.getsockname()[:2])
-        await serve(MetricsPort(facts), listener, connections_max=CONNECTIONS_MAX)
+        await serve(MetricsApp(facts), listener, connections_max=CONNECTIONS_MAX)

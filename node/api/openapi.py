@@ -19,10 +19,10 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 
 from comity.node.api.access import BODY_BYTES_MAX
-from comity.node.api.operations import Content, Operation, Parameters
+from comity.node.api.operations import BodyContent, HandlerParameters, Operation
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.list_filters import LEFT_OUT, NEXT
-from comity.node.client.problems import Problem
+from comity.node.client.problems import ErrorResponse
 from comity.node.client.published_names import OPERATION_NAMES, publish_references, publish_schemas
 
 CONVENTIONS: Final = f"""\
@@ -87,7 +87,7 @@ def _operation_entry(operation: Operation, path: str, answers: set[type]) -> dic
     responses = {200: _content(operation.answers_with, answers)}
     if operation.headers:
         responses[200]["headers"] = operation.headers
-    responses |= dict.fromkeys(_PROBLEM_STATUSES, _content(Problem, answers))
+    responses |= dict.fromkeys(_PROBLEM_STATUSES, _content(ErrorResponse, answers))
     prefix = OPERATION_NAMES.get(f"{operation.method} {path}", operation.function.__name__)
     name = re.sub(r"\W", "_", f"{prefix}{path}")
     entry: dict[str, Any] = {
@@ -107,7 +107,7 @@ def _operation_entry(operation: Operation, path: str, answers: set[type]) -> dic
 
 
 def _content(kind: Any, named: set[type]) -> dict[str, Any]:
-    content = kind if isinstance(kind, Content) else Content("application/json", _schema(kind, named))
+    content = kind if isinstance(kind, BodyContent) else BodyContent("application/json", _schema(kind, named))
     return {"content": {content.media_type: {"schema": content.schema} if content.schema else {}}}
 
 
@@ -124,7 +124,7 @@ def _schema(kind: Any, named: set[type]) -> dict[str, Any]:
     return {"$ref": f"{_SCHEMAS}{kind.__name__}"}
 
 
-def _parameters(parameters: Parameters) -> Iterable[dict[str, Any]]:
+def _parameters(parameters: HandlerParameters) -> Iterable[dict[str, Any]]:
     for place, form in (("path", parameters.path), ("query", parameters.query)):
         (schema,) = schemas_of([form]).values()
         for name, value in schema["properties"].items():

@@ -28,7 +28,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.messages.validation_errors import misfit
 
 Function: TypeAlias = Callable[..., Awaitable[Any]]
@@ -45,20 +45,20 @@ class FromRequest:
     by: Function
 
 
-class Content(NamedTuple):
+class BodyContent(NamedTuple):
     """The media type of a body, and its schema if it has one."""
 
     media_type: str
     schema: Mapping[str, Any] | None = None
 
 
-class Parameters:
+class HandlerParameters:
     """The parameters of a function, by the part of the request from which they come."""
 
     def __init__(self, function: Function, in_path: Iterable[str]) -> None:
         self._function = function
         self._whole: list[str] = []
-        self.made: dict[str, Parameters] = {}
+        self.made: dict[str, HandlerParameters] = {}
         self.form: tuple[str, type] | None = None
         path: list[tuple[str, Any]] = []
         query: list[tuple[str, Any] | tuple[str, Any, Any]] = []
@@ -67,7 +67,7 @@ class Parameters:
             hint: Any = hints[name]
             markers = [note for note in getattr(hint, "__metadata__", ()) if isinstance(note, FromRequest)]
             if markers:
-                self.made[name] = Parameters(markers[0].by, in_path)
+                self.made[name] = HandlerParameters(markers[0].by, in_path)
             elif hint is Request:
                 self._whole.append(name)
             elif name in in_path:
@@ -98,20 +98,22 @@ def _convert_or_refuse(values: Mapping[str, Any], kind: type[Any]) -> Any:
     try:
         return msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as exc:
-        raise Refused("form_invalid", misfit(exc, values), 422) from exc
+        raise RequestRefusedError("form_invalid", misfit(exc, values), 422) from exc
 
 
 async def _body(request: Request, kind: type[Any]) -> Any:
     if not _IS_JSON.fullmatch(request.headers.get("content-type", "")):
         hint = "Send the header `Content-Type: application/json`."
-        raise Refused("form_invalid", "The request's content type is not JSON.", 422, hint)
+        raise RequestRefusedError("form_invalid", "The request's content type is not JSON.", 422, hint)
     body = await request.body()
     try:
         return msgspec.json.decode(body, type=kind, strict=False)
     except msgspec.ValidationError as exc:
-        raise Refused("form_invalid", misfit(exc, _untyped_body(body)), 422) from exc
+        raise RequestRefusedError("form_invalid", misfit(exc, _untyped_body(body)), 422) from exc
     except (msgspec.DecodeError, RecursionError) as exc:
-        raise Refused("form_invalid", f"The request body is not valid UTF-8 JSON: {exc}", 422) from exc
+        raise RequestRefusedError(
+            "form_invalid", f"The request body is not valid UTF-8 JSON: {exc}", 422
+        ) from exc
 
 
 def _untyped_body(body: bytes) -> object:
@@ -140,8 +142,8 @@ class Operation:
     tag: str = ""
 
     @cached_property
-    def parameters(self) -> Parameters:
-        return Parameters(self.function, _IN_PATH.findall(self.path))
+    def parameters(self) -> HandlerParameters:
+        return HandlerParameters(self.function, _IN_PATH.findall(self.path))
 
     @cached_property
     def route(self) -> Route:
@@ -158,7 +160,7 @@ class Operation:
 
 
 @dataclass(frozen=True, slots=True)
-class Operations:
+class OperationGroup:
     """Operations with a common beginning of the path, check and tag. Its decorators add functions."""
 
     prefix: str = ""

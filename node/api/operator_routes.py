@@ -9,17 +9,25 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.agents.result_rows import look
-from comity.node.api.context import At, In, RequestContext, Unsigned, id_of, json_answer, routes_for
+from comity.node.api.context import (
+    CoalitionContextParam,
+    NodeContextParam,
+    RequestContext,
+    Unsigned,
+    id_of,
+    json_answer,
+    routes_for,
+)
 from comity.node.api.request_coalition import cores_knowing
 from comity.node.client.coalition_choice import COALITION
-from comity.node.client.governance_responses import TakenRecord
-from comity.node.client.problems import Refused
-from comity.node.client.result_preview_schemas import LookForm, LookPart
+from comity.node.client.governance_responses import SubmitRecordResponse
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.result_preview_schemas import ResultPreviewRequest, ResultPreviewSection
 from comity.node.client.step_schemas import (
-    VerificationAnswer,
-    VerificationForm,
-    WithdrawalAnswer,
-    WithdrawalForm,
+    VerificationRequest,
+    VerificationResponse,
+    WithdrawalRequest,
+    WithdrawalResponse,
 )
 from comity.node.client.version_responses import WithheldPage
 from comity.node.intents.deciding import intent_submission as steps
@@ -33,19 +41,21 @@ routes = routes_for("operator")
 
 
 @dataclass(frozen=True, slots=True)
-class RecordForm:
+class SubmitRecordRequest:
     """A signed record, in base64."""
 
     record: str
 
 
-@routes.post("/records", TakenRecord)
-async def submit(at: At, form: RecordForm) -> Response:
+@routes.post("/records", SubmitRecordResponse)
+async def submit(at: NodeContextParam, form: SubmitRecordRequest) -> Response:
     """Submit a signed record, such as an approval, credential, or revocation."""
     try:
         data = base64.b64decode(form.record, validate=True)
     except ValueError as exc:
-        raise Refused("form_invalid", "The request field `record` is not valid base64.", 422) from exc
+        raise RequestRefusedError(
+            "form_invalid", "The request field `record` is not valid base64.", 422
+        ) from exc
     at = await _context_for_record(at, data)
     return await at.answer(submit_record, at.core, data)
 
@@ -55,12 +65,12 @@ async def _context_for_record(at: RequestContext, data: bytes) -> RequestContext
     try:
         record = decode_record(data)
         return await at.named((record.header.coalition or record.id).hex())
-    except (DecodeError, Refused):
+    except (DecodeError, RequestRefusedError):
         return at
 
 
-@routes.post("/looks", list[LookPart])
-async def looks(at: In, form: LookForm) -> Response:
+@routes.post("/looks", list[ResultPreviewSection])
+async def looks(at: CoalitionContextParam, form: ResultPreviewRequest) -> Response:
     """Show a result's rows to a person who can approve it, and record the preview."""
     answer = json_answer(await look(at.service, at.surroundings.runners, form))
     answer.headers["cache-control"] = "no-store"
@@ -68,21 +78,21 @@ async def looks(at: In, form: LookForm) -> Response:
 
 
 @routes.get("/withheld", WithheldPage)
-async def withheld(at: In, asset: str = "", skip: Unsigned = 0) -> Response:
+async def withheld(at: CoalitionContextParam, asset: str = "", skip: Unsigned = 0) -> Response:
     """List the rows that obligations removed from your organization's tables, with their values."""
     days = at.surroundings.config.withheld_days
     return await at.answer(withheld_page, at.core, days, asset, skip)
 
 
-@routes.post("/intents/withdrawals", WithdrawalAnswer)
-async def withdraw(at: At, form: WithdrawalForm) -> Response:
+@routes.post("/intents/withdrawals", WithdrawalResponse)
+async def withdraw(at: NodeContextParam, form: WithdrawalRequest) -> Response:
     """Withdraw an undecided intent."""
     at = await at.about(form.record)
     return await at.answer(steps.withdraw, at.core, id_of(form.record))
 
 
-@routes.post("/verifications", VerificationAnswer)
-async def verify(at: At, form: VerificationForm, request: Request) -> Response:
+@routes.post("/verifications", VerificationResponse)
+async def verify(at: NodeContextParam, form: VerificationRequest, request: Request) -> Response:
     """Publish your organization's verification result for a version."""
     # If a version fails in one coalition, the node says so in the others. Partners learn why only in their own.
     knowing = await at.service.call(cores_knowing, at.core, form.name) if at.service.beside else []
@@ -93,8 +103,8 @@ async def verify(at: At, form: VerificationForm, request: Request) -> Response:
     return await at.answer(verifications.verify_version, at.core, form)
 
 
-@routes.post("/verifications/withdrawals", WithdrawalAnswer)
-async def withdraw_verification(at: At, form: WithdrawalForm) -> Response:
+@routes.post("/verifications/withdrawals", WithdrawalResponse)
+async def withdraw_verification(at: NodeContextParam, form: WithdrawalRequest) -> Response:
     """Withdraw a report that this node published about a version."""
     at = await at.about(form.record)
     return await at.answer(verifications.withdraw, at.core, id_of(form.record))

@@ -8,20 +8,20 @@ from typing import Final
 import trio
 
 from comity.node.api.context import RequestContext
-from comity.node.api.step_requests import InputSlot, fetch_heads, fetch_partner_heads
+from comity.node.api.step_requests import InputPartition, fetch_heads, fetch_partner_heads
 from comity.node.api.unavailable_coalitions import remembered_partner_assets
 from comity.node.client.step_schemas import PartnerAsset
 from comity.node.core.core import CoalitionCore
 from comity.node.core.partner_listings import index_terms
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.published_assets import PARTNER_SLOTS_MAX
 from comity.node.node_dir.share_state import shared_by_partners
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
-    AskSharesFrame,
-    SharedSlot,
+    SharedPartition,
     SharesFrame,
+    SharesRequestFrame,
     decode_answer,
     encode_frame,
 )
@@ -41,7 +41,7 @@ REFRESH_S: Final = 20.0
 
 async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete: bool) -> list[PartnerAsset]:
     """Refresh what the connected partners share, and list their newest versions with the terms of their shares."""
-    listed: list[tuple[Service, SharedSlot]] = []
+    listed: list[tuple[CoalitionService, SharedPartition]] = []
     with trio.move_on_after(REFRESH_S):
         async with trio.open_nursery() as nursery:
             for context in {**at.surroundings.desks, at.core.coalition: at}.values():
@@ -73,7 +73,9 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
     return result
 
 
-async def _refresh_node(at: RequestContext, node: str, listed: list[tuple[Service, SharedSlot]]) -> None:
+async def _refresh_node(
+    at: RequestContext, node: str, listed: list[tuple[CoalitionService, SharedPartition]]
+) -> None:
     """Add a node's shared partitions to `listed`, and fetch its terms and the versions that are new here."""
     service = at.service
     slots = await _listed_by(service, node)
@@ -82,11 +84,11 @@ async def _refresh_node(at: RequestContext, node: str, listed: list[tuple[Servic
     with trio.move_on_after(PAGE_S):
         await at.surroundings.sharing.partner_terms.refresh(service, at.surroundings.home, node)
     new = reversed(await _find_unfetched(service, slots))
-    wanted = [InputSlot(slot.asset, slot.partition, PRODUCTION, known=False) for slot in new]
+    wanted = [InputPartition(slot.asset, slot.partition, PRODUCTION, known=False) for slot in new]
     await fetch_heads(service, wanted[:PARTNER_SLOTS_MAX])
 
 
-async def _find_unfetched(service: Service, slots: list[SharedSlot]) -> list[SharedSlot]:
+async def _find_unfetched(service: CoalitionService, slots: list[SharedPartition]) -> list[SharedPartition]:
     held = await service.call(
         _held_with_versions, service.core, [slot.record for slot in slots if slot.record]
     )
@@ -106,18 +108,18 @@ def _held_with_versions(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
 
 def _lacks_head(core: CoalitionCore, record: SignedRecord) -> bool:
     """Detect a version that arrived with another member's vote request, and so is stored but not listed."""
-    version = decoded(record, Actuation)
+    version = decoded(record, MaterializationRecord)
     if version is None:
         return False
     heads = core.store.heads(version.body.asset, version.body.partition, coalition=core.coalition)
     return all(head.generation < version.body.generation for head in heads)
 
 
-async def _listed_by(service: Service, name: str) -> list[SharedSlot]:
+async def _listed_by(service: CoalitionService, name: str) -> list[SharedPartition]:
     """The partitions that a node lists of its own organization. A node of an earlier release lists none."""
-    slots: list[SharedSlot] = []
+    slots: list[SharedPartition] = []
     for _ in range(PAGES_MAX):
-        request = encode_frame(AskSharesFrame(slots[-1] if slots else None))
+        request = encode_frame(SharesRequestFrame(slots[-1] if slots else None))
         try:
             page = decode_answer(await service.ask_peer(name, request, PAGE_S) or b"")
         except DecodeError:

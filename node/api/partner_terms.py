@@ -18,15 +18,15 @@ import trio
 
 from comity.node.core.core import CoalitionCore
 from comity.node.core.partner_listings import PartnerListing
-from comity.node.core.service import Service
-from comity.node.node_dir.node_directory import Home
+from comity.node.core.service import CoalitionService
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.share_state import shared_by_partners, write_partner_shares
 from comity.protocol.errors import ConfigError, DecodeError, StoreError
 from comity.protocol.exchange.frames import (
-    AskSharesFrame,
     ProblemFrame,
-    SharedSlot,
+    SharedPartition,
     SharesFrame,
+    SharesRequestFrame,
     ShareTerms,
     decode_answer,
     encode_frame,
@@ -42,16 +42,18 @@ PAGES_MAX: Final = 16
 log = structlog.get_logger("comity.node")
 
 
-class TermsFetcher:
+class ShareTermsFetcher:
     """Fetches and stores the share terms of partners' nodes, in all coalitions."""
 
     def __init__(self) -> None:
-        self._locks: defaultdict[tuple[Service, str], trio.Lock] = defaultdict(trio.Lock)
-        self._last_permits: dict[tuple[Service, str], bytes | None] = {}
-        self._older_releases: dict[tuple[Service, str], str] = {}
+        self._locks: defaultdict[tuple[CoalitionService, str], trio.Lock] = defaultdict(trio.Lock)
+        self._last_permits: dict[tuple[CoalitionService, str], bytes | None] = {}
+        self._older_releases: dict[tuple[CoalitionService, str], str] = {}
         """The versions of nodes that send no terms. They list all partitions instead, so they are not polled."""
 
-    async def refresh(self, service: Service, home: Home, node: str, permit: bytes | None = None) -> bool:
+    async def refresh(
+        self, service: CoalitionService, home: NodeDirectory, node: str, permit: bytes | None = None
+    ) -> bool:
         """Fetch a node's terms, and return whether they are now on disk. With a permit, do so once per transfer."""
         peer = service, node
         if permit is not None and self._last_permits.get(peer) == permit:
@@ -74,7 +76,7 @@ class TermsFetcher:
             self._last_permits[peer] = permit
         return True
 
-    async def poll(self, list_services: Callable[[], Mapping[Home, Service]]) -> None:
+    async def poll(self, list_services: Callable[[], Mapping[NodeDirectory, CoalitionService]]) -> None:
         """Refresh the terms of all connected nodes until canceled. A slow node does not delay the others."""
         async with trio.open_nursery() as nursery:
             while True:
@@ -83,7 +85,7 @@ class TermsFetcher:
                         nursery.start_soon(self._poll_node, service, home, node)
                 await trio.sleep(POLL_INTERVAL_S)
 
-    async def _poll_node(self, service: Service, home: Home, node: str) -> None:
+    async def _poll_node(self, service: CoalitionService, home: NodeDirectory, node: str) -> None:
         is_older = self._older_releases.get((service, node)) == service.core.node_versions.get(node, "")
         if is_older or self._locks[service, node].locked():
             return
@@ -92,13 +94,15 @@ class TermsFetcher:
             await service.unharmed(node, partial(self.refresh, service, home, node))
 
 
-async def _fetch_listing(service: Service, node: str, known: PartnerListing) -> PartnerListing | None:
+async def _fetch_listing(
+    service: CoalitionService, node: str, known: PartnerListing
+) -> PartnerListing | None:
     """Return a node's complete listing, or None if it does not respond. Older releases have an empty listing."""
     terms: list[ShareTerms] = []
     revision = None
     for _ in range(PAGES_MAX):
-        after = SharedSlot(terms[-1].asset) if terms else None
-        request = AskSharesFrame(after, wants_terms=True, revision=None if terms else known.revision)
+        after = SharedPartition(terms[-1].asset) if terms else None
+        request = SharesRequestFrame(after, wants_terms=True, revision=None if terms else known.revision)
         try:
             page = decode_answer(await service.ask_peer(node, encode_frame(request), PAGE_TIMEOUT_S) or b"")
         except DecodeError:
@@ -117,7 +121,7 @@ async def _fetch_listing(service: Service, node: str, known: PartnerListing) -> 
     return None
 
 
-def _store_listing(core: CoalitionCore, home: Home, node: str, listing: PartnerListing) -> None:
+def _store_listing(core: CoalitionCore, home: NodeDirectory, node: str, listing: PartnerListing) -> None:
     """Save a listing. An asset that is no longer listed keeps its restriction, because its writer may have lost it."""
     known, restores = core.partner_shares.by_node.get(node), len(core.restored.read())
     if listing is known and listing.restores == restores:

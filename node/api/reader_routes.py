@@ -14,12 +14,12 @@ from starlette.responses import Response
 from comity.node.api.context import (
     CODE_S,
     FETCH_S,
-    At,
-    In,
-    PageRole,
+    CoalitionContextParam,
+    NodeContextParam,
     RecordId,
     RequestContext,
     Unsigned,
+    WebUiRole,
     fetch_lineage,
     id_of,
     in_turns,
@@ -27,25 +27,25 @@ from comity.node.api.context import (
     routes_for,
 )
 from comity.node.api.metrics_routes import PATH
-from comity.node.api.operations import Content, FromRequest
-from comity.node.client.expiry_schemas import Ending
-from comity.node.client.explanation_responses import DecisionWorkings, Reasons
-from comity.node.client.export_schemas import Exports
+from comity.node.api.operations import BodyContent, FromRequest
+from comity.node.client.expiry_schemas import ExpiringItem
+from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
+from comity.node.client.export_schemas import ExportsResponse
 from comity.node.client.governance_responses import (
+    AuditModeReport,
     Coalition,
     CredentialEntry,
-    Departure,
+    DepartureImpact,
     EpochProposal,
-    NamedRecord,
-    ObservationReport,
     OwnerPolicyEntry,
-    PageLink,
     RecordDetails,
+    RecordMatch,
     ReleaseEntry,
     RevocationEntry,
     TransitionEntry,
+    WebUiLink,
 )
-from comity.node.client.list_filters import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
+from comity.node.client.list_filters import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, ListFilter, ListPage
 from comity.node.client.responses import (
     DecisionDetails,
     DecisionSummary,
@@ -55,7 +55,13 @@ from comity.node.client.responses import (
     WaitingIntent,
 )
 from comity.node.client.result_preview_schemas import ResultDetails
-from comity.node.client.version_responses import AssetsMade, AssetUses, Lineage, PartitionList, VersionReports
+from comity.node.client.version_responses import (
+    AssetUses,
+    DerivedAssetsResponse,
+    Lineage,
+    PartitionList,
+    VersionReports,
+)
 from comity.node.coalition import epoch_proposals
 from comity.node.coalition.expiring_items import own_endings
 from comity.node.core.agent_sql import statement_shown
@@ -134,15 +140,15 @@ async def _selection(
             ge=0, le=LIMIT_MAX, description=("Maximum number of entries to return. Use 0 for the default.")
         ),
     ] = 0,
-) -> Selection:
-    return Selection(since, before, asset, class_, outcome, person, member, limit)
+) -> ListFilter:
+    return ListFilter(since, before, asset, class_, outcome, person, member, limit)
 
 
-SelectionParameter: TypeAlias = Annotated[Selection, FromRequest(_selection)]
+SelectionParameter: TypeAlias = Annotated[ListFilter, FromRequest(_selection)]
 
 
 async def _page_answer(
-    at: RequestContext, entries: Callable[[CoalitionCore, Selection], Listed], chosen: Selection
+    at: RequestContext, entries: Callable[[CoalitionCore, ListFilter], ListPage], chosen: ListFilter
 ) -> Response:
     page = await at.service.call(entries, at.core, chosen)
     answer = json_answer(page.rows)
@@ -154,38 +160,38 @@ async def _page_answer(
 
 
 @routes.get("/status", NodeStatus)
-async def status(at: In) -> Response:
+async def status(at: CoalitionContextParam) -> Response:
     """Get the status of the node and its connections."""
     connected, seen = at.service.connected(), at.surroundings.seen()
     return await at.answer(status_with_health, at.core, connected, at.surroundings.listens(), seen)
 
 
 @routes.get("/coalition", Coalition)
-async def coalition(at: In) -> Response:
+async def coalition(at: CoalitionContextParam) -> Response:
     """Get the coalition's members and policies."""
     return await at.answer(views.coalition, at.core, at.surroundings.addresses())
 
 
 @routes.get("/credentials", list[CredentialEntry], _PAGE_HEADERS)
-async def credentials(at: In, chosen: SelectionParameter) -> Response:
+async def credentials(at: CoalitionContextParam, chosen: SelectionParameter) -> Response:
     """List the credentials stored on this node."""
     return await _page_answer(at, api_listings.credentials, chosen)
 
 
 @routes.get("/revocations", list[RevocationEntry], _PAGE_HEADERS)
-async def taken_back(at: In, chosen: SelectionParameter) -> Response:
+async def taken_back(at: CoalitionContextParam, chosen: SelectionParameter) -> Response:
     """List recent revocations and the members that have acknowledged them."""
     return await _page_answer(at, api_listings.revocations, chosen)
 
 
 @routes.get("/intents", list[IntentSummary], _PAGE_HEADERS)
-async def intents(at: In, chosen: SelectionParameter) -> Response:
+async def intents(at: CoalitionContextParam, chosen: SelectionParameter) -> Response:
     """List recent intents."""
     return await _page_answer(at, api_listings.intents, chosen)
 
 
 @routes.get("/intents/{intent}", IntentDetails)
-async def intent(at: In, intent: RecordId) -> Response:
+async def intent(at: CoalitionContextParam, intent: RecordId) -> Response:
     """Get an intent with its votes, causes, and requirements."""
     shown = await at.service.call(intents_and_decisions.intent, at.core, await at.held(id_of(intent)))
     shown["facts"] = await at.service.call(request_facts, at.core, id_of(intent))
@@ -193,24 +199,24 @@ async def intent(at: In, intent: RecordId) -> Response:
 
 
 @routes.get("/decisions", list[DecisionSummary], _PAGE_HEADERS)
-async def decisions(at: In, chosen: SelectionParameter) -> Response:
+async def decisions(at: CoalitionContextParam, chosen: SelectionParameter) -> Response:
     """List recent permits and refusals."""
     return await _page_answer(at, api_listings.decisions, chosen)
 
 
 @routes.get("/decisions/{decision}", DecisionDetails)
-async def decision(at: In, decision: RecordId) -> Response:
+async def decision(at: CoalitionContextParam, decision: RecordId) -> Response:
     """Get a decision, or the latest decision on an intent."""
     return await at.answer(intents_and_decisions.decision, at.core, id_of(decision))
 
 
-@routes.get("/workings/{named}", DecisionWorkings)
-async def workings_of(at: In, named: RecordId) -> Response:
+@routes.get("/workings/{named}", DecisionTraces)
+async def workings_of(at: CoalitionContextParam, named: RecordId) -> Response:
     """Get the evaluation trace of one vote, or of all votes on a decision or intent."""
     core, service, record_id = at.core, at.service, id_of(named)
     await service.bring(partial(workings.missing_for, core, record_id), FETCH_S)
     round_ = await service.call(workings.round_of, core, record_id)
-    answer: DecisionWorkings = {
+    answer: DecisionTraces = {
         "intent": round_.intent.hex(),
         "decision": round_.decision.hex() if round_.decision is not None else "",
         "votes_missing": [vote.hex() for vote in round_.lost],
@@ -221,43 +227,43 @@ async def workings_of(at: In, named: RecordId) -> Response:
 
 
 @routes.get("/waiting", list[WaitingIntent], _PAGE_HEADERS)
-async def waiting(at: In, chosen: SelectionParameter) -> Response:
+async def waiting(at: CoalitionContextParam, chosen: SelectionParameter) -> Response:
     """List everything that is waiting and what would unblock it."""
     return await _page_answer(at, api_listings.waiting, chosen)
 
 
 @routes.get("/records/{record}", RecordDetails)
-async def record(at: In, record: RecordId) -> Response:
+async def record(at: CoalitionContextParam, record: RecordId) -> Response:
     """Get a decoded record."""
     return await at.answer(intents_and_decisions.record, at.core, await at.held(id_of(record)))
 
 
 @routes.get("/proposals", list[EpochProposal])
-async def proposals(at: In) -> Response:
+async def proposals(at: CoalitionContextParam) -> Response:
     """List the proposed configuration versions (epochs) and who has signed them."""
     return await at.answer(epoch_proposals.proposals, at.core)
 
 
-@routes.get("/departures/{member}", Departure)
-async def departures(at: In, member: str) -> Response:
+@routes.get("/departures/{member}", DepartureImpact)
+async def departures(at: CoalitionContextParam, member: str) -> Response:
     """List the data, credentials, and intents that would be affected if a member left."""
     return await at.answer(departure, at.core, member)
 
 
 @routes.get("/transitions", list[TransitionEntry], _PAGE_HEADERS)
-async def transitions(at: In, chosen: SelectionParameter) -> Response:
+async def transitions(at: CoalitionContextParam, chosen: SelectionParameter) -> Response:
     """List the statements in which owners waive their right to consent or allow a lower trust tier."""
     return await _page_answer(at, api_listings.transitions, chosen)
 
 
 @routes.get("/releases", list[ReleaseEntry], _PAGE_HEADERS)
-async def copies_agreed(at: In, chosen: SelectionParameter) -> Response:
+async def copies_agreed(at: CoalitionContextParam, chosen: SelectionParameter) -> Response:
     """List approvals of copies for partners, and the copies that are awaiting approval."""
     return await _page_answer(at, api_listings.releases, chosen)
 
 
-@routes.get("/ids/{beginning}", list[NamedRecord])
-async def ids(at: At, beginning: str) -> Response:
+@routes.get("/ids/{beginning}", list[RecordMatch])
+async def ids(at: NodeContextParam, beginning: str) -> Response:
     """Find records by ID prefix."""
     return await at.answer(
         lambda: [entry for core in at.core.coalitions for entry in record_lookup.ids_from(core, beginning)]
@@ -265,7 +271,9 @@ async def ids(at: At, beginning: str) -> Response:
 
 
 @routes.get("/lineage/{name:path}", Lineage | PartitionList)
-async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str | None = None) -> Response:
+async def lineage(
+    at: CoalitionContextParam, name: str, chosen: SelectionParameter, partition: str | None = None
+) -> Response:
     """Get the lineage of an asset or version."""
     slots = await at.service.call(record_lookup.slots_of, at.core, name) if partition is None else []
     if len(slots) > 1:
@@ -274,8 +282,8 @@ async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str 
     return await at.answer(api_listings.lineage, at.core, target, chosen)
 
 
-@routes.get("/bundles/{name:path}", Content(BUNDLE_TYPE))
-async def bundle(at: In, name: str, partition: str | None = None) -> Response:
+@routes.get("/bundles/{name:path}", BodyContent(BUNDLE_TYPE))
+async def bundle(at: CoalitionContextParam, name: str, partition: str | None = None) -> Response:
     """Export a bundle that anyone can verify offline."""
     target = await fetch_lineage(at.service, name, partition)
     data = await at.service.call(ancestry.bundle, at.core, target)
@@ -283,14 +291,14 @@ async def bundle(at: In, name: str, partition: str | None = None) -> Response:
 
 
 @routes.get("/verifications/{name:path}", VersionReports)
-async def said(at: In, name: str, partition: str | None = None) -> Response:
+async def said(at: CoalitionContextParam, name: str, partition: str | None = None) -> Response:
     """List the positive and negative reports on a version."""
     target = await fetch_lineage(at.service, name, partition)
     return await at.answer(reports_on, at.core, target)
 
 
-@routes.get("/why/{name:path}", Reasons)
-async def because(at: In, name: str, column: str = "") -> Response:
+@routes.get("/why/{name:path}", WhyResponse)
+async def because(at: CoalitionContextParam, name: str, column: str = "") -> Response:
     """Get the intents and decisions for a run, asset, or ID. Use `column` to explain one column of an asset."""
     named = _whole_id(name)
     if named is not None:
@@ -302,59 +310,65 @@ async def because(at: In, name: str, column: str = "") -> Response:
 
 
 @routes.get("/uses/{name:path}", AssetUses)
-async def uses(at: In, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX) -> Response:
+async def uses(
+    at: CoalitionContextParam, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX
+) -> Response:
     """List the uses of an asset, their purposes, and the copies that partners received."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.uses(at.core, name, period)))
 
 
 @routes.get("/results/{name:path}", ResultDetails)
-async def result(at: In, name: str) -> Response:
+async def result(at: CoalitionContextParam, name: str) -> Response:
     """Get the details of a version that needs its own approval before it is copied."""
     return await at.answer(result_details, at.core, name)
 
 
-@routes.get("/made-from/{name:path}", AssetsMade)
-async def made_from(at: In, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX) -> Response:
+@routes.get("/made-from/{name:path}", DerivedAssetsResponse)
+async def made_from(
+    at: CoalitionContextParam, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX
+) -> Response:
     """List the assets derived from an asset, directly or indirectly."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.made_from(at.core, name, period)))
 
 
-@routes.get("/observations", ObservationReport)
-async def observations(at: In, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0) -> Response:
+@routes.get("/observations", AuditModeReport)
+async def observations(
+    at: CoalitionContextParam, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0
+) -> Response:
     """Get the decisions that steps in audit mode would have received."""
     return await at.answer(observation_report, at.core, pattern, since)
 
 
-@routes.get("/exports", Exports)
-async def exports(at: In) -> Response:
+@routes.get("/exports", ExportsResponse)
+async def exports(at: CoalitionContextParam) -> Response:
     """List your organization's exports with their kept, masked, withheld, and undecided columns."""
     return await at.answer(exports_of, at.core)
 
 
-@routes.get("/endings", list[Ending])
-async def endings(at: In) -> Response:
+@routes.get("/endings", list[ExpiringItem])
+async def endings(at: CoalitionContextParam) -> Response:
     """List your organization's certificates, credentials, and other expiring items that have not been renewed."""
     return await at.answer(lambda: own_endings(at.core, for_renewal=True))
 
 
 @routes.get("/owner-policies", list[OwnerPolicyEntry])
-async def consents(at: In) -> Response:
+async def consents(at: CoalitionContextParam) -> Response:
     """List the owner policies, in which owners consent to uses of their data."""
     return await at.answer(owner_words.owner_policies, at.core)
 
 
-@routes.post("/page-links", PageLink)
-async def page_link(at: At, request: Request) -> Response:
+@routes.post("/page-links", WebUiLink)
+async def page_link(at: NodeContextParam, request: Request) -> Response:
     """Create a single-use sign-in link for the web UI."""
-    role: PageRole = "operator" if request.scope["state"]["role"] == "operator" else "reader"
-    link: PageLink = {"link": at.surroundings.page_link(role), "role": role, "seconds": int(CODE_S)}
+    role: WebUiRole = "operator" if request.scope["state"]["role"] == "operator" else "reader"
+    link: WebUiLink = {"link": at.surroundings.page_link(role), "role": role, "seconds": int(CODE_S)}
     return json_answer(link)
 
 
-@metrics_routes.get(PATH, Content(CONTENT_TYPE_LATEST, {"type": "string"}))
-async def metrics(at: At) -> Response:
+@metrics_routes.get(PATH, BodyContent(CONTENT_TYPE_LATEST, {"type": "string"}))
+async def metrics(at: NodeContextParam) -> Response:
     """Get the node's metrics in Prometheus format."""
     return Response(await at.surroundings.facts.text(), media_type=CONTENT_TYPE_LATEST)
 

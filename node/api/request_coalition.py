@@ -5,7 +5,7 @@ from __future__ import annotations
 import string
 from collections.abc import Sequence
 
-from comity.node.client.coalition_choice import HomeCoalition, chosen
+from comity.node.client.coalition_choice import CoalitionMembership, chosen
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, governs
 from comity.node.derived_state.record_lookup import ID_DIGITS_MIN, ids_from, slots_of
@@ -21,7 +21,7 @@ def core_named(core: CoalitionCore, named: str) -> CoalitionCore:
     """
     coalitions = core.coalitions
     cores = {coalitions.belonging(other): other for other in coalitions}
-    out = {HomeCoalition(closed.name, closed.coalition): closed for closed in coalitions.out}
+    out = {CoalitionMembership(closed.name, closed.coalition): closed for closed in coalitions.out}
     # Without its file and its note, only the beginning of a coalition's id is known.
     begun = (closed for closed in out if closed.coalition and named.startswith(closed.coalition))
     choice = next(begun, None) or chosen([*cores, *out], named)

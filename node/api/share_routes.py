@@ -14,31 +14,39 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.gossip.transport import Reason, RequestError
-from comity.node.api.context import At, RecordId, RequestContext, Unsigned, id_of, json_answer, routes_for
-from comity.node.api.operations import Content
+from comity.gossip.transport import RequestError, RequestFailureReason
+from comity.node.api.context import (
+    NodeContextParam,
+    RecordId,
+    RequestContext,
+    Unsigned,
+    id_of,
+    json_answer,
+    routes_for,
+)
+from comity.node.api.operations import BodyContent
 from comity.node.api.request_coalition import only_core
 from comity.node.client.coalition_choice import COALITION
-from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.problems import RequestRefusedError, id_in_form
 from comity.node.client.share_schemas import (
     NOT_SHARED,
     TRANSFER_BROKEN,
     WRITER_OFFLINE,
-    FilePartAnswer,
+    FetchRangeRequest,
+    FilePartResponse,
     PartnerFile,
-    RangeForm,
-    ShareForm,
+    ShareRequest,
     ShareState,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.assets import asset_id, governs
 from comity.node.intents.execution import fetches, shares
 from comity.node.intents.execution.permitted_reads import decision_records
 from comity.node.messages.escaping import visible
 from comity.node.views import shares as share_views
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.file_ranges import AskFiles, split_answer
+from comity.protocol.exchange.file_ranges import FileRangeRequest, split_answer
 from comity.protocol.exchange.frames import ProblemFrame
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import member_of
@@ -58,7 +66,7 @@ operator_routes = routes_for("operator")
 
 
 @operator_routes.post("/shares", list[ShareState])
-async def change_share(at: At, request: Request, form: ShareForm) -> Response:
+async def change_share(at: NodeContextParam, request: Request, form: ShareRequest) -> Response:
     """Start or stop sharing an asset. Stopping applies to all coalitions unless you specify one."""
     if request.headers.get(COALITION):
         changed = [await at.meant(request)]
@@ -73,7 +81,7 @@ async def change_share(at: At, request: Request, form: ShareForm) -> Response:
     return json_answer([await _state_in(there, asset) for there in changed])
 
 
-def _cores_meant(core: CoalitionCore, form: ShareForm) -> list[CoalitionCore]:
+def _cores_meant(core: CoalitionCore, form: ShareRequest) -> list[CoalitionCore]:
     """The coalition with partners that fits a share best, or all coalitions that have the share which is to stop.
 
     Raises:
@@ -106,7 +114,7 @@ async def _state_in(at: RequestContext, asset: str) -> ShareState:
 
 
 @reader_routes.get("/shares", list[ShareState])
-async def list_shares(at: At) -> Response:
+async def list_shares(at: NodeContextParam) -> Response:
     """List the shares in all coalitions, with the version that each recipient last fetched."""
     cores = await at.service.call(at.core.coalitions.present)
     return json_answer(
@@ -114,9 +122,9 @@ async def list_shares(at: At) -> Response:
     )
 
 
-@routes.post("/shared-files", FilePartAnswer)
+@routes.post("/shared-files", FilePartResponse)
 async def file_part(
-    at: At,
+    at: NodeContextParam,
     request: Request,
     start: RecordId,
     *,
@@ -135,18 +143,18 @@ async def file_part(
         checked = id_in_form(digest, "digest").hex() if digest else ""
         add = partial(at.surroundings.sharing.files.add_part, upload, offset, await request.body(), checked)
         await trio.to_thread.run_sync(partial(add, salted=salted))
-    return json_answer(FilePartAnswer(kept=upload is not None))
+    return json_answer(FilePartResponse(kept=upload is not None))
 
 
 @routes.get("/steps/{intent}/files", list[PartnerFile])
-async def partner_files(at: At, intent: RecordId, asset: str) -> Response:
+async def partner_files(at: NodeContextParam, intent: RecordId, asset: str) -> Response:
     """List the files of a partner's asset that a permitted step reads."""
     await at.admit(id_of(intent))
     return await at.answer(fetches.partner_files, at.core, id_of(intent), asset)
 
 
-@routes.post("/file-ranges", Content(BYTES, {"type": "string", "format": "binary"}))
-async def fetch(at: At, form: RangeForm) -> Response:
+@routes.post("/file-ranges", BodyContent(BYTES, {"type": "string", "format": "binary"}))
+async def fetch(at: NodeContextParam, form: FetchRangeRequest) -> Response:
     """Fetch a byte range of a step's input files, exactly as their writer sends it (docs/spec/sharing.md)."""
     await at.admit(id_in_form(form.intent, "intent"))
     held, writer, ask = await at.service.call(fetches.file_request, at.core, form)
@@ -163,10 +171,10 @@ async def fetch(at: At, form: RangeForm) -> Response:
     if answer.code == "permit_expired":
         await at.service.call(fetches.ask_again, held)
     if answer.code in _NOT_READY:
-        raise Refused(WRITER_OFFLINE, f"The node at {writer} is not ready.", 503)
+        raise RequestRefusedError(WRITER_OFFLINE, f"The node at {writer} is not ready.", 503)
     code = answer.code if answer.code in _WRITERS_CODES else "fetch_refused"
     text = f"{writer} returned an error: {visible(answer.detail or answer.code)}"
-    raise Refused(code, text, 503 if code == TRANSFER_BROKEN else 409)
+    raise RequestRefusedError(code, text, 503 if code == TRANSFER_BROKEN else 409)
 
 
 async def _store_terms(at: RequestContext, permit: bytes, node: str) -> None:
@@ -174,13 +182,16 @@ async def _store_terms(at: RequestContext, permit: bytes, node: str) -> None:
     if not await at.surroundings.sharing.partner_terms.refresh(
         at.service, at.surroundings.home, node, permit
     ):
-        raise Refused(
+        raise RequestRefusedError(
             TRANSFER_BROKEN, f"Could not fetch and store the share terms from {member_of(node)}.", 503
         )
 
 
 async def _from_writer(
-    service: Service, writer: str, ask: AskFiles, on_success: Callable[[str], Awaitable[None]] | None = None
+    service: CoalitionService,
+    writer: str,
+    ask: FileRangeRequest,
+    on_success: Callable[[str], Awaitable[None]] | None = None,
 ) -> bytes | ProblemFrame:
     """The range from the first node of a writer that gives it, or else a node's problem.
 
@@ -191,7 +202,7 @@ async def _from_writer(
         Refused: no node of the writer has answered.
     """
     problems: list[ProblemFrame] = []
-    failure = RequestError(Reason.UNREACHABLE, writer)
+    failure = RequestError(RequestFailureReason.UNREACHABLE, writer)
     for name in service.connected_nodes_of(writer):
         try:
             answer = await service.ask_for_files(name, encode(ask), SILENT_S)
@@ -200,7 +211,9 @@ async def _from_writer(
             failure = exc
             continue
         except DecodeError as exc:
-            raise Refused("fetch_refused", f"The response from {writer} is malformed: {exc}") from exc
+            raise RequestRefusedError(
+                "fetch_refused", f"The response from {writer} is malformed: {exc}"
+            ) from exc
         if problem is None:
             if on_success is not None:
                 await on_success(name)
@@ -212,19 +225,23 @@ async def _from_writer(
     raise _unreached(writer, failure)
 
 
-def _unreached(writer: str, failure: RequestError) -> Refused:
+def _unreached(writer: str, failure: RequestError) -> RequestRefusedError:
     match failure.reason:
-        case Reason.UNREACHABLE | Reason.NOT_A_MEMBER:
-            return Refused(WRITER_OFFLINE, f"The node at {writer} is not connected.", 503)
-        case Reason.UNSUPPORTED:
-            return Refused(
+        case RequestFailureReason.UNREACHABLE | RequestFailureReason.NOT_A_MEMBER:
+            return RequestRefusedError(WRITER_OFFLINE, f"The node at {writer} is not connected.", 503)
+        case RequestFailureReason.UNSUPPORTED:
+            return RequestRefusedError(
                 NOT_SHARED, f"{writer} is running a version of Comity that does not support sharing tables."
             )
-        case Reason.RELAY_UNWILLING:
-            return Refused("relay_unwilling", f"{share_views.relay_words(writer, member_of(failure.relay))}.")
-        case Reason.TIMEOUT:
-            return Refused(TRANSFER_BROKEN, f"The node at {writer} sent no data for {SILENT_S:g} s.", 503)
+        case RequestFailureReason.RELAY_UNWILLING:
+            return RequestRefusedError(
+                "relay_unwilling", f"{share_views.relay_words(writer, member_of(failure.relay))}."
+            )
+        case RequestFailureReason.TIMEOUT:
+            return RequestRefusedError(
+                TRANSFER_BROKEN, f"The node at {writer} sent no data for {SILENT_S:g} s.", 503
+            )
         case _:
-            return Refused(
+            return RequestRefusedError(
                 TRANSFER_BROKEN, f"The connection to {writer} was interrupted ({failure.reason}).", 503
             )

@@ -16,18 +16,18 @@ import trio
 
 from comity.attestation.state_machines.releases import subject_of
 from comity.gossip.transport import PeerName
-from comity.node.api.partner_terms import TermsFetcher
-from comity.node.client.problems import Refused
+from comity.node.api.partner_terms import ShareTermsFetcher
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.share_schemas import TRANSFER_BROKEN
 from comity.node.core.core import CoalitionCore
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.core.worker_thread import LANE
 from comity.node.derived_state.shares import sharing_coalitions
 from comity.node.intents.execution import fetches, shares
-from comity.node.node_dir.shared_files import SharedFiles, Wanted, read_range
-from comity.protocol.bodies.execution import Actuation
+from comity.node.node_dir.shared_files import RetainedFiles, SharedFileStore, read_range
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError, StoreError
-from comity.protocol.exchange.file_ranges import AskFiles, FileRange
+from comity.protocol.exchange.file_ranges import FileRangeHeader, FileRangeRequest
 from comity.protocol.exchange.frames import ProblemFrame
 from comity.protocol.limits import FRAME_BYTES_MAX
 from comity.protocol.serialization.encoding import decode
@@ -44,27 +44,27 @@ PARTITIONS_AT_ONCE: Final = 16
 class ShareService:
     """Serves the shared files of a node, in all of its coalitions."""
 
-    def __init__(self, files: SharedFiles) -> None:
+    def __init__(self, files: SharedFileStore) -> None:
         self.files = files
-        self.partner_terms = TermsFetcher()
+        self.partner_terms = ShareTermsFetcher()
 
-    async def answer(self, service: Service, peer: PeerName, payload: bytes) -> bytes:
+    async def answer(self, service: CoalitionService, peer: PeerName, payload: bytes) -> bytes:
         """Answer a peer's request for a range of files (the transport's handler)."""
         # All transfers share one lane, so a vote waits for one range at most.
         lane = LANE.set(self)
         try:
             if peer in service.ended or peer in service.former:
-                raise Refused(
+                raise RequestRefusedError(
                     "fetch_refused",
                     "The requesting node's certificate is no longer valid, or its organization has left the"
                     " coalition.",
                 )
-            request = decode(payload, AskFiles, FRAME_BYTES_MAX)
+            request = decode(payload, FileRangeRequest, FRAME_BYTES_MAX)
             await service.admit(peer, request.records)
             form, paths = await service.call(fetches.give, service.core, self.files, member_of(peer), request)
             length = form.length(request.offset)
             return await trio.to_thread.run_sync(read_range, form.heading(), paths, request.offset, length)
-        except Refused as exc:
+        except RequestRefusedError as exc:
             problem = ProblemFrame(exc.code, exc.message[:255])
         except DecodeError as exc:
             problem = ProblemFrame("frame_wrong", str(exc)[:200])
@@ -74,9 +74,9 @@ class ShareService:
             )
         finally:
             LANE.reset(lane)
-        return FileRange(problem=problem).heading()
+        return FileRangeHeader(problem=problem).heading()
 
-    async def settle(self, service: Service, asset: str, partitions: Collection[str]) -> None:
+    async def settle(self, service: CoalitionService, asset: str, partitions: Collection[str]) -> None:
         """Release the approved results of some partitions, and delete the files that no longer stay."""
         ordered = sorted(partitions)
         for first in range(0, len(ordered), PARTITIONS_AT_ONCE):
@@ -84,16 +84,16 @@ class ShareService:
             for wanted in await service.call(shares.settle, service.core, self.files, asset, portion):
                 await trio.to_thread.run_sync(self.files.keep_only, wanted)
 
-    async def settle_asset(self, service: Service, asset: str) -> None:
+    async def settle_asset(self, service: CoalitionService, asset: str) -> None:
         """As `settle`, for all partitions of an asset that have files."""
         folders = set(await trio.to_thread.run_sync(self.files.folders, asset))
         made = await service.call(_partitions_of, service.core, asset)
         by_folder = {self.files.folder_of(asset, partition): partition for partition in made}
         await self.settle(service, asset, [by_folder[folder] for folder in folders & by_folder.keys()])
         for folder in folders - by_folder.keys():
-            await trio.to_thread.run_sync(self.files.keep_only, Wanted(folder))
+            await trio.to_thread.run_sync(self.files.keep_only, RetainedFiles(folder))
 
-    async def remove_unshared(self, service: Service) -> None:
+    async def remove_unshared(self, service: CoalitionService) -> None:
         """Delete the files of assets that are no longer shared. A coalition that is out may still share them."""
         # An asset that is shared after this listing has no folder in it.
         folders = await trio.to_thread.run_sync(self.files.folders)
@@ -104,7 +104,7 @@ class ShareService:
             if folder not in shared:
                 await trio.to_thread.run_sync(self.files.remove, folder)
 
-    async def follow(self, service: Service) -> None:
+    async def follow(self, service: CoalitionService) -> None:
         """Keep the files of all coalitions in line with the records, until cancelled."""
         LANE.set(self)
         all_at = trio.current_time()
@@ -118,20 +118,20 @@ class ShareService:
                 await _guarded(service, partial(self._settle_reported, service))
             await trio.sleep(LOOK_EVERY_S)
 
-    async def _settle_all(self, service: Service) -> None:
+    async def _settle_all(self, service: CoalitionService) -> None:
         await self.remove_unshared(service)
         has_shares = any(other.core.shares for other in service.all())
         if has_shares:
             for asset in await service.call(_shared_assets, service.core):
                 await self.settle_asset(service, asset)
 
-    async def _settle_reported(self, service: Service) -> None:
+    async def _settle_reported(self, service: CoalitionService) -> None:
         while any(other.core.reported for other in service.all()):
             for asset, partitions in (await service.call(_take_reported, service.core)).items():
                 await self.settle(service, asset, partitions)
 
 
-async def _guarded(service: Service, work: Callable[[], Awaitable[None]]) -> None:
+async def _guarded(service: CoalitionService, work: Callable[[], Awaitable[None]]) -> None:
     """After a store has failed, its service restarts the node without that coalition. This task must not end it."""
     with suppress(StoreError):
         await service.unharmed("this node", work)
@@ -145,7 +145,7 @@ def _take_reported(core: CoalitionCore) -> Mapping[str, set[str]]:
         subjects = [coalition.reported.pop() for _ in range(min(PARTITIONS_AT_ONCE, len(coalition.reported)))]
         for asset in (by_subject[subject] for subject in subjects if subject in by_subject):
             slots[asset] |= _partitions_of(core, asset)
-        for version in coalition.holdings.get_all(subjects, Actuation):
+        for version in coalition.holdings.get_all(subjects, MaterializationRecord):
             if sharing_coalitions(core, version.body.asset):
                 slots[version.body.asset].add(version.body.partition)
     return slots

@@ -12,12 +12,12 @@ import trio
 
 from comity.node.api.challenge_requests import recent_challenges
 from comity.node.client.node_client import WAIT_S_MAX
-from comity.node.client.problems import Refused, format_clause
-from comity.node.client.step_schemas import ReadAnswer, ReadForm, StepAnswer, StepForm
+from comity.node.client.problems import RequestRefusedError, format_clause
+from comity.node.client.step_schemas import ReadRequest, ReadResponse, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import standing_heads
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.assets import asset_id, governs
 from comity.node.derived_state.automation_credentials import automation_of, usual_realm
 from comity.node.derived_state.evidence import is_challenged
@@ -25,7 +25,7 @@ from comity.node.derived_state.published_assets import published_names
 from comity.node.derived_state.step_responses import UNSETTLED
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, realm_foreseen
 from comity.node.intents.drafting.input_hints import audit_mode_hint
 from comity.node.intents.execution import reads
 from comity.node.intents.execution.sidecars import admit_sidecar
@@ -48,18 +48,20 @@ WITNESSES_FIRST_S: Final = 10.0
 CONNECTED_EVERY_S: Final = 0.05
 
 
-async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer:
+async def submit(service: CoalitionService, config: Config, form: StepRequest) -> StepResponse:
     """File a step's intent, and wait for a decision as long as the form says."""
     if not 0 <= form.wait_s <= WAIT_S_MAX:
-        raise Refused("form_invalid", f"`wait_s` must be between 0 and {WAIT_S_MAX:g} seconds.", 422)
+        raise RequestRefusedError(
+            "form_invalid", f"`wait_s` must be between 0 and {WAIT_S_MAX:g} seconds.", 422
+        )
     if len(form.outputs) > ITEMS_MAX or len(form.inputs) > ITEMS_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"A step can have at most {ITEMS_MAX} outputs and {ITEMS_MAX} inputs.", 422
         )
     await prepare(service, form)
     core = service.core
 
-    def filed() -> StepAnswer:
+    def filed() -> StepResponse:
         answer = decisions.submit(core, form, defaults_of(core, config))
         withdraw_replaced(core, form, answer.intent)
         return answer
@@ -70,7 +72,7 @@ async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer
     return await wait(service, bytes.fromhex(answered.intent), min(form.wait_s, config.wait_max_s))
 
 
-async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
+async def wait(service: CoalitionService, intent: bytes, wait_s: float) -> StepResponse:
     """The state of an intent, after it is decided or the time is over."""
     core = service.core
     answer = partial(decisions.answer, core, intent)
@@ -82,7 +84,7 @@ async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
     with trio.move_on_after(wait_s):
         async with trio.open_nursery() as nursery:
 
-            async def follow(coalition: Service, part: bytes) -> None:
+            async def follow(coalition: CoalitionService, part: bytes) -> None:
                 # With several intents, time changes the answer, too.
                 slice_s = wait_s if len(intents) == 1 else LOOK_EVERY_S
                 while not await coalition.wait_for(part, lambda: _is_final(answer()), slice_s):
@@ -94,7 +96,7 @@ async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
     return await service.call(answer, by_asset=True)
 
 
-async def read(service: Service, form: ReadForm) -> ReadAnswer:
+async def read(service: CoalitionService, form: ReadRequest) -> ReadResponse:
     """Verify an input's bytes.
 
     If they are read for an intent, the decision says which version is right. Otherwise it is the newest one, so the
@@ -114,7 +116,7 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     return answer
 
 
-async def prepare(service: Service, *forms: StepForm) -> None:
+async def prepare(service: CoalitionService, *forms: StepRequest) -> None:
     """Fetch the newest versions of the partners' inputs of some steps, and challenges for their evidence.
 
     Raises:
@@ -127,7 +129,7 @@ async def prepare(service: Service, *forms: StepForm) -> None:
         try:
             await service.call(admit_sidecar, core, sidecar)
         except DecodeError as exc:
-            raise Refused("sidecar_unreadable", str(exc), 422) from exc
+            raise RequestRefusedError("sidecar_unreadable", str(exc), 422) from exc
     services = service.all()
     wanted = await service.call(
         lambda: [(_partner_inputs(part.core, forms), _is_attested_in(part.core, forms)) for part in services]
@@ -139,7 +141,7 @@ async def prepare(service: Service, *forms: StepForm) -> None:
             await recent_challenges(coalition)
 
 
-async def _await_witnesses_after_start(service: Service) -> None:
+async def _await_witnesses_after_start(service: CoalitionService) -> None:
     """Wait until a partner has answered in each witnessed coalition. A coalition of one would decide at once."""
     clock = service.core.clock
     if (left := min(clock.started - clock.seconds(), 0) + WITNESSES_FIRST_S) <= 0:
@@ -152,7 +154,7 @@ async def _await_witnesses_after_start(service: Service) -> None:
             await trio.sleep(CONNECTED_EVERY_S)
 
 
-def _is_attested_in(core: CoalitionCore, forms: Iterable[StepForm]) -> bool:
+def _is_attested_in(core: CoalitionCore, forms: Iterable[StepRequest]) -> bool:
     """Whether a step gives evidence to partners. Asking for a challenge would tell them when internal steps run."""
     governance = core.holdings.governance() if is_challenged(core) else None
     measured = [form for form in forms if form.context is not None and form.outputs]
@@ -161,17 +163,17 @@ def _is_attested_in(core: CoalitionCore, forms: Iterable[StepForm]) -> bool:
     return governance is not None and any(governance.governs(asset_id(core, name)) for name in names)
 
 
-async def fetch_partner_heads(service: Service) -> None:
+async def fetch_partner_heads(service: CoalitionService) -> None:
     """Ask the partners that are online for the assets that policies name."""
     core = service.core
     names = await service.call(published_names, core)
     realm = await service.call(usual_realm, core)
-    slots = [InputSlot(name, "", realm, known=True) for name in names[:NAMES_LOOKED_AT_MAX]]
+    slots = [InputPartition(name, "", realm, known=True) for name in names[:NAMES_LOOKED_AT_MAX]]
     await fetch_heads(service, slots)
 
 
 @dataclass(frozen=True, slots=True)
-class InputSlot:
+class InputPartition:
     """One partition of an asset in a realm, and whether this node knows a version of it."""
 
     asset: str
@@ -180,24 +182,24 @@ class InputSlot:
     known: bool
 
 
-def _slot(core: CoalitionCore, name: str, partition: str, realm: str) -> InputSlot:
+def _slot(core: CoalitionCore, name: str, partition: str, realm: str) -> InputPartition:
     asset = asset_id(core, name)
     known = bool(standing_heads(core, asset, partition, realm))
-    return InputSlot(asset, partition, realm, known)
+    return InputPartition(asset, partition, realm, known)
 
 
-def _read_slots(core: CoalitionCore, form: ReadForm) -> list[InputSlot]:
+def _read_slots(core: CoalitionCore, form: ReadRequest) -> list[InputPartition]:
     """The slot to ask a coalition for. Partners are not told of assets that only other coalitions cover."""
     is_known = not core.coalitions.are_several or governs(core, form.asset)
     return [_slot(core, form.asset, form.partition, reads.realm_of_read(core, form))] if is_known else []
 
 
-async def fetch_heads(service: Service, slots: Iterable[InputSlot]) -> None:
+async def fetch_heads(service: CoalitionService, slots: Iterable[InputPartition]) -> None:
     """Ask writers for the newest versions, a few at a time. A writer that does not answer in time is asked no more."""
     places: defaultdict[str, trio.CapacityLimiter] = defaultdict(lambda: trio.CapacityLimiter(HEADS_AT_ONCE))
     silent: set[str] = set()
 
-    async def fetch(slot: InputSlot) -> None:
+    async def fetch(slot: InputPartition) -> None:
         writer = member_of(slot.asset)
         async with places[writer]:
             if writer in silent:
@@ -212,10 +214,10 @@ async def fetch_heads(service: Service, slots: Iterable[InputSlot]) -> None:
             nursery.start_soon(fetch, slot)
 
 
-def _partner_inputs(core: CoalitionCore, forms: Iterable[StepForm]) -> list[InputSlot]:
+def _partner_inputs(core: CoalitionCore, forms: Iterable[StepRequest]) -> list[InputPartition]:
     """The governed inputs of some steps that other members write, each once."""
     governance = core.holdings.governance()
-    slots: dict[tuple[str, str, str], InputSlot] = {}
+    slots: dict[tuple[str, str, str], InputPartition] = {}
     for form in forms:
         if not drafts.is_governed(core, form):
             continue
@@ -230,10 +232,10 @@ def _partner_inputs(core: CoalitionCore, forms: Iterable[StepForm]) -> list[Inpu
     return [slots[slot] for slot in sorted(slots)]
 
 
-def _is_final(answered: StepAnswer) -> bool:
+def _is_final(answered: StepResponse) -> bool:
     return answered.outcome not in UNSETTLED
 
 
-def defaults_of(core: CoalitionCore, config: Config) -> Defaults:
+def defaults_of(core: CoalitionCore, config: Config) -> StepDefaults:
     """The values for fields that a step leaves empty."""
-    return Defaults(purpose=config.purpose, credential=automation_of(core))
+    return StepDefaults(purpose=config.purpose, credential=automation_of(core))

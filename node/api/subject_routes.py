@@ -8,14 +8,14 @@ from __future__ import annotations
 import trio
 from starlette.responses import Response
 
-from comity.node.api.context import At, In, Unsigned, json_answer, routes_for
-from comity.node.client.problems import Refused, id_in_form
+from comity.node.api.context import CoalitionContextParam, NodeContextParam, Unsigned, json_answer, routes_for
+from comity.node.client.problems import RequestRefusedError, id_in_form
 from comity.node.client.subject_index_schemas import (
     IndexedPage,
-    IndexKeyAnswer,
-    IndexKeyForm,
-    IndexPartAnswer,
-    IndexPartForm,
+    IndexKeyRequest,
+    IndexKeyResponse,
+    IndexPartRequest,
+    IndexPartResponse,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.intents.execution.withdrawal_periods import index_salts
@@ -27,31 +27,31 @@ routes = routes_for("bridge")
 reader_routes = routes_for("reader")
 
 
-@routes.post("/subject-keys", IndexKeyAnswer)
-async def key(at: At, form: IndexKeyForm) -> Response:
+@routes.post("/subject-keys", IndexKeyResponse)
+async def key(at: NodeContextParam, form: IndexKeyRequest) -> Response:
     """Get the key for a version's data subject index."""
     await at.admit(await at.service.call(_intent_of, at.core, form.start))
     home = at.surroundings.home
 
-    def derived() -> IndexKeyAnswer:
+    def derived() -> IndexKeyResponse:
         data_keys.make_secret(home)
         salt = index_salts(at.core, home, form.start, form.partition)[0]
-        return IndexKeyAnswer(salt, data_keys.derived_key(home, salt).hex())
+        return IndexKeyResponse(salt, data_keys.derived_key(home, salt).hex())
 
     # The worker's thread runs one call at a time, so two steps never make two secrets.
     return await at.answer(derived)
 
 
-@routes.post("/subject-indexes", IndexPartAnswer)
-async def part(at: At, form: IndexPartForm) -> Response:
+@routes.post("/subject-indexes", IndexPartResponse)
+async def part(at: NodeContextParam, form: IndexPartRequest) -> Response:
     """Upload part of a version's data subject index."""
     await at.admit(await at.service.call(_intent_of, at.core, form.start))
     complete = await trio.to_thread.run_sync(subject_indexes.keep_part, at.surroundings.home, form)
-    return json_answer(IndexPartAnswer(complete))
+    return json_answer(IndexPartResponse(complete))
 
 
 @reader_routes.get("/indexed-versions", IndexedPage)
-async def versions(at: In, asset: str = "", after: Unsigned = 0) -> Response:
+async def versions(at: CoalitionContextParam, asset: str = "", after: Unsigned = 0) -> Response:
     """List your organization's versions that have a data subject index."""
     return await at.answer(indexed_page, at.core, asset, after)
 
@@ -60,7 +60,7 @@ def _intent_of(core: CoalitionCore, start: str) -> bytes:
     start_id = id_in_form(start, "start")
     started = core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
     if started is None or started.member != core.identity.member:
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "Your organization has no start record with this ID. The node creates a start record when a"
             " step begins work on an output.",

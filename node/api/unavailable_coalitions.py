@@ -10,24 +10,24 @@ from contextlib import suppress
 import msgspec
 
 from comity.node.client import PartnerAsset
-from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import id_in_form
 from comity.node.client.step_schemas import (
-    ActuationForm,
-    CheckForm,
-    DiscardForm,
-    PublishedForm,
-    ReadForm,
-    StartForm,
+    CheckRequest,
+    DiscardRequest,
+    MaterializationRequest,
+    PublicationRequest,
+    ReadRequest,
+    StartRequest,
 )
 from comity.node.coalition.asset_coverage import NOTE_BYTES_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, state_of
 from comity.node.derived_state.assets import asset_id
 from comity.node.derived_state.published_assets import all_partner_assets
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.errors import ConfigError
 
 
@@ -40,24 +40,24 @@ def require_none_out(core: CoalitionCore, asked: object) -> None:
     match asked:
         case bytes():
             _require_intent(core, asked)
-        case ReadForm(intent=""):
+        case ReadRequest(intent=""):
             asset = asset_id(core, asked.asset)
             if not core.read_audit_mode().covers(asset):
                 core.coalitions.require_open([asset])
-        case StartForm() | ActuationForm() | DiscardForm() | ReadForm():
+        case StartRequest() | MaterializationRequest() | DiscardRequest() | ReadRequest():
             _require_intent(core, id_in_form(asked.intent, "intent"))
-        case CheckForm() | PublishedForm() | ReleaseForm():
+        case CheckRequest() | PublicationRequest() | ReleaseRequest():
             version = id_in_form(asked.actuation, "actuation")
             record = core.coalitions.holder(version, core).holdings.get(version)
             if record is None:
                 raise core.coalitions.out[0].refusal()
-            if isinstance(record.body, Actuation) and not isinstance(asked, ReleaseForm):
+            if isinstance(record.body, MaterializationRecord) and not isinstance(asked, ReleaseRequest):
                 core.coalitions.require_open([record.body.asset])
         case _:
             pass
 
 
-def remembered_partner_assets(core: CoalitionCore, home: Home) -> list[PartnerAsset]:
+def remembered_partner_assets(core: CoalitionCore, home: NodeDirectory) -> list[PartnerAsset]:
     """The assets of partners, with those that were last seen in coalitions that are out.
 
     Definitions that name such an asset still load, so their other steps run. Nothing can read the asset.

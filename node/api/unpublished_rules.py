@@ -17,10 +17,10 @@ from typing import Final
 import msgspec
 
 from comity.node.client.problems import NAMED_MAX
-from comity.node.client.step_schemas import PolicyTexts, StepForm, TermForm
+from comity.node.client.step_schemas import CodedReason, ProjectPolicyFiles, StepRequest
 from comity.node.coalition.governance_files import PolicySource, read_policy
-from comity.node.coalition.protections import GOVERN, Comparison
-from comity.node.coalition.typo_warnings import NearNames
+from comity.node.coalition.protections import GOVERN, PolicyComparison
+from comity.node.coalition.typo_warnings import AssetTypoDetector
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, named_here
 from comity.node.derived_state.automation_credentials import usual_realm
@@ -35,25 +35,25 @@ _ASSETS_NAMED: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
-class _Edit:
+class _UnpublishedEdit:
     """A project's policy that is not in force. It has no comparison if it has an error."""
 
     problem: str
     cure: str
     may_stop: bool = False
-    comparison: Comparison | None = None
+    comparison: PolicyComparison | None = None
 
 
-class ProjectRules:
+class ProjectPolicyChecker:
     """The warnings and refusals that keep a step from running under other rules than its author expects."""
 
     def __init__(self) -> None:
-        self._names: dict[bytes, NearNames] = {}
+        self._names: dict[bytes, AssetTypoDetector] = {}
         self._told = deque[int](maxlen=TOLD_MAX)
 
     def check(
-        self, core: CoalitionCore, form: StepForm, *, is_strict: bool
-    ) -> tuple[list[str], list[TermForm]]:
+        self, core: CoalitionCore, form: StepRequest, *, is_strict: bool
+    ) -> tuple[list[str], list[CodedReason]]:
         """The warnings for a step's log, and the causes for which it must not run.
 
         Unpublished rules stop a step only with `is_strict`, outside previews, and in a coalition of one. They must have
@@ -69,7 +69,7 @@ class ProjectRules:
             return warnings, []
         return warnings, [cause for edit in stopping for cause in _refusal_causes(core, form, edit)]
 
-    def untold(self, form: StepForm, warnings: list[str]) -> list[str]:
+    def untold(self, form: StepRequest, warnings: list[str]) -> list[str]:
         """The warnings that a step's log lacks. Only in Dagster do the steps of a run share a log."""
         if form.orchestrator != "dagster":
             return warnings
@@ -77,10 +77,10 @@ class ProjectRules:
         self._told.extend(hash((form.run, text)) for text in new)
         return new
 
-    def _near_names(self, core: CoalitionCore, form: StepForm) -> Iterator[str]:
+    def _near_names(self, core: CoalitionCore, form: StepRequest) -> Iterator[str]:
         policies = (held for coalition in core.coalitions.present() for held in coalition.policies)
         self._names = {
-            held.digest: self._names.get(held.digest) or NearNames(held.policy) for held in policies
+            held.digest: self._names.get(held.digest) or AssetTypoDetector(held.policy) for held in policies
         }
         for asset in _outputs(core, form):
             warnings = [text for names in self._names.values() for text in names.warnings(asset)]
@@ -88,21 +88,21 @@ class ProjectRules:
                 yield warnings[0]
 
 
-def _outputs(core: CoalitionCore, form: StepForm) -> list[str]:
+def _outputs(core: CoalitionCore, form: StepRequest) -> list[str]:
     return [asset_id(core, name) for name in sorted({output.asset for output in form.outputs})]
 
 
-def _refusal_causes(core: CoalitionCore, form: StepForm, edit: _Edit) -> Iterator[TermForm]:
+def _refusal_causes(core: CoalitionCore, form: StepRequest, edit: _UnpublishedEdit) -> Iterator[CodedReason]:
     if not form.outputs:
         return
     effect = "Comity cannot determine what the changes would withhold"
     if edit.comparison is not None:
         effect = ". ".join(islice(_added_protections(core, form, edit.comparison), _ASSETS_NAMED))
     if effect:
-        yield TermForm("rules_not_published", message=f"{edit.problem}. {effect}. {edit.cure}")
+        yield CodedReason("rules_not_published", message=f"{edit.problem}. {effect}. {edit.cure}")
 
 
-def _added_protections(core: CoalitionCore, form: StepForm, comparison: Comparison) -> Iterator[str]:
+def _added_protections(core: CoalitionCore, form: StepRequest, comparison: PolicyComparison) -> Iterator[str]:
     inherited = comparison.classes_gained(
         asset_id(core, name) for name in {read.asset for read in form.inputs}
     )
@@ -112,7 +112,9 @@ def _added_protections(core: CoalitionCore, form: StepForm, comparison: Comparis
             yield f"For {named_here(core, asset)}, the changes would: {'; '.join(phrases)}"
 
 
-def _unpublished_edits(core: CoalitionCore, policies: Sequence[PolicyTexts]) -> Iterator[_Edit]:
+def _unpublished_edits(
+    core: CoalitionCore, policies: Sequence[ProjectPolicyFiles]
+) -> Iterator[_UnpublishedEdit]:
     # A developer's node takes the project's rules by itself, and adapts them.
     if not policies or usual_realm(core).startswith(PREVIEW):
         return
@@ -127,7 +129,9 @@ def _unpublished_edits(core: CoalitionCore, policies: Sequence[PolicyTexts]) -> 
             yield edit
 
 
-def _compare_with_published(texts: PolicyTexts, cores: Sequence[CoalitionCore]) -> _Edit | None:
+def _compare_with_published(
+    texts: ProjectPolicyFiles, cores: Sequence[CoalitionCore]
+) -> _UnpublishedEdit | None:
     """Compare a policy with the coalitions that it may belong to. The organization's own coalition goes first."""
     source = _compiled(texts.path, tuple(texts.files.items()))
     cores = sorted(cores, key=lambda core: not core.is_alone)
@@ -135,7 +139,9 @@ def _compare_with_published(texts: PolicyTexts, cores: Sequence[CoalitionCore]) 
         problem = (
             f"The policy in {texts.path} is not active because it has an error: {source.removesuffix('.')}"
         )
-        return _Edit(problem, f"Fix the error and run `{_publish_command(cores[0])}`", cores[0].is_alone)
+        return _UnpublishedEdit(
+            problem, f"Fix the error and run `{_publish_command(cores[0])}`", cores[0].is_alone
+        )
     if any(source.policy.is_same_as(held.policy) for core in cores for held in core.policies):
         return None
     # A file that was changed since the last publication is an edit, also if it brings earlier rules back.
@@ -148,8 +154,8 @@ def _compare_with_published(texts: PolicyTexts, cores: Sequence[CoalitionCore]) 
                 " version"
             )
             if not core.is_alone:
-                return _Edit(problem, "Get the newer file from the member that published it")
-            return _Edit(
+                return _UnpublishedEdit(problem, "Get the newer file from the member that published it")
+            return _UnpublishedEdit(
                 problem,
                 "Update the project's policy, or revert to the project's version with"
                 f" `{_publish_command(core)}`",
@@ -161,7 +167,7 @@ def _compare_with_published(texts: PolicyTexts, cores: Sequence[CoalitionCore]) 
     problem, cure = f"The policy in {texts.path} has unpublished changes", f"Run `{_publish_command(core)}`"
     if not core.is_alone:
         cure += " if the changes have not been proposed yet, and ask your partners to sign them"
-    return _Edit(problem, cure, core.is_alone, Comparison(before, source.policy))
+    return _UnpublishedEdit(problem, cure, core.is_alone, PolicyComparison(before, source.policy))
 
 
 @lru_cache(maxsize=16)

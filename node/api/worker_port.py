@@ -14,15 +14,15 @@ from typing import Final
 import structlog
 import trio
 
-from comity.node.api.access import ApiAccess, App, Caller
+from comity.node.api.access import AccessControlMiddleware, App, Caller
 from comity.node.api.http_server import open_port, serve
-from comity.node.client.problems import Problem
+from comity.node.client.problems import ErrorResponse
 from comity.node.clock import Clock
 from comity.node.node_dir.config import Config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_certificates import load_into, server_files
 from comity.node.node_dir.worker_tokens import token_of
-from comity.node.telemetry.metrics_at_scrape import Facts
+from comity.node.telemetry.metrics_at_scrape import MetricsExporter
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_values import date_of
 
@@ -53,29 +53,29 @@ def connection_limit() -> int:
     return min(CONNECTIONS_MAX, max(CONNECTIONS_MIN, left))
 
 
-class WorkersAccess(ApiAccess):
+class WorkerAccessMiddleware(AccessControlMiddleware):
     """Pass the requests of workers to the application, by the tokens in the home."""
 
-    def __init__(self, app: App, home: Home, clock: Clock, facts: Facts) -> None:
+    def __init__(self, app: App, home: NodeDirectory, clock: Clock, facts: MetricsExporter) -> None:
         super().__init__(app, {}, facts.count_request, body_s=BODY_S)
         self._home = home
         self._clock = clock
 
-    def caller(self, bearer: bytes) -> Caller | Problem:
+    def caller(self, bearer: bytes) -> Caller | ErrorResponse:
         try:
             token = token_of(self._home, bearer)
         except ConfigError as exc:
             log.warning("worker_token_unreadable", detail=str(exc))
             token = None
         if token is None:
-            return Problem(
+            return ErrorResponse(
                 "token_wrong",
                 "The worker token is missing, invalid, or revoked.",
                 "To get a new token and its environment variables, run `comity worker issue` on the node's"
                 " machine.",
             )
         if token.ends <= self._clock.now():
-            return Problem(
+            return ErrorResponse(
                 "token_wrong",
                 f"The token for the worker {token.name} expired on {date_of(token.ends)}.",
                 f"On the node's machine, run `comity renew {token.name}`, or issue a new token with `comity"
@@ -84,10 +84,10 @@ class WorkersAccess(ApiAccess):
         return Caller("bridge" if token.assets else "agent", token)
 
 
-class WorkerPort:
+class WorkerApiServer:
     """The listener and its certificate."""
 
-    def __init__(self, home: Home, config: Config, clock: Clock) -> None:
+    def __init__(self, home: NodeDirectory, config: Config, clock: Clock) -> None:
         self._home = home
         self._config = config
         self._clock = clock

@@ -9,20 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.node.client.governance_schemas import DeletionForm, ReleaseForm
-from comity.node.client.launch_schemas import EndedRunForm, LaunchForm
-from comity.node.client.pool_schemas import QuestionForm
-from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
+from comity.node.client.launch_schemas import AbandonRunRequest, LaunchRequest
+from comity.node.client.pool_schemas import PooledQueryRequest
+from comity.node.client.problems import RequestRefusedError, id_in_form
 from comity.node.client.step_schemas import (
-    ActuationForm,
-    CheckForm,
-    DiscardForm,
-    FailureForm,
-    PublishedForm,
-    ReadForm,
-    RefusalForm,
-    StartForm,
-    StepForm,
+    CheckRequest,
+    DiscardRequest,
+    FailureRequest,
+    MaterializationRequest,
+    PublicationRequest,
+    ReadRequest,
+    RefusalRequest,
+    StartRequest,
+    StepRequest,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id
@@ -33,7 +33,7 @@ from comity.node.intents.drafting.drafts import RUN_CHARS, is_governed, is_obser
 from comity.node.intents.runs.launches import step_form
 from comity.node.messages.escaping import word
 from comity.node.node_dir.worker_tokens import WorkerToken
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.pooling.records import POOLED
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -47,27 +47,27 @@ def require_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> N
     match asked:
         case bytes():
             _require_intent(core, worker, asked)
-        case StepForm():
+        case StepRequest():
             _require_step(core, worker, asked)
-        case LaunchForm():
+        case LaunchRequest():
             for unit in (*asked.steps, *asked.later):
                 _require_step(core, worker, step_form(asked, unit))
-        case StartForm() | DiscardForm() | ActuationForm():
+        case StartRequest() | DiscardRequest() | MaterializationRequest():
             _require_work(core, worker, asked)
-        case ReadForm(intent=""):
+        case ReadRequest(intent=""):
             _require_assets(core, worker, (asked.asset,))
             _require_realm(worker, asked.realm or worker.realm)
-        case ReadForm() | FailureForm():
+        case ReadRequest() | FailureRequest():
             # The node admits only the inputs that the intent names.
             _require_intent(core, worker, id_in_form(asked.intent, "intent"))
-        case CheckForm() | PublishedForm() | ReleaseForm() | DeletionForm():
+        case CheckRequest() | PublicationRequest() | ReleaseRequest() | DeletionRequest():
             _require_version(core, worker, id_in_form(asked.actuation, "actuation"))
-        case QuestionForm():
+        case PooledQueryRequest():
             _require_assets(core, worker, (f"{POOLED}/{asked.table}/any",))
             _require_realm(worker, PRODUCTION)
-        case RefusalForm():
+        case RefusalRequest():
             _require_refusal(core, worker, asked)
-        case EndedRunForm() | HeldRun():
+        case AbandonRunRequest() | HeldRun():
             _require_held(core, worker, asked if isinstance(asked, HeldRun) else held_run(core, asked.run))
         case _:
             # A form without a case of its own is a mistake of a route. Nobody may get through by it.
@@ -77,20 +77,20 @@ def require_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> N
 def is_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> bool:
     try:
         require_within(core, worker, asked)
-    except Refused:
+    except RequestRefusedError:
         return False
     return True
 
 
 def _require_work(
-    core: CoalitionCore, worker: WorkerToken, asked: StartForm | DiscardForm | ActuationForm
+    core: CoalitionCore, worker: WorkerToken, asked: StartRequest | DiscardRequest | MaterializationRequest
 ) -> None:
-    for form in (asked, *asked.also) if isinstance(asked, ActuationForm) else (asked,):
+    for form in (asked, *asked.also) if isinstance(asked, MaterializationRequest) else (asked,):
         _require_intent(core, worker, id_in_form(form.intent, "intent"))
         _require_assets(core, worker, (form.asset,))
 
 
-def _require_step(core: CoalitionCore, worker: WorkerToken, form: StepForm) -> None:
+def _require_step(core: CoalitionCore, worker: WorkerToken, form: StepRequest) -> None:
     if form.outputs and not is_observed(core, form) and is_governed(core, form):
         _require_assets(core, worker, (output.asset for output in form.outputs))
         _require_realm(worker, realm_foreseen(core, form.credential, form.ticket))
@@ -108,7 +108,7 @@ def _require_intent(core: CoalitionCore, worker: WorkerToken, intent: bytes) -> 
 
 
 def _require_version(core: CoalitionCore, worker: WorkerToken, version: bytes) -> None:
-    record = core.holdings.get(version, Actuation)
+    record = core.holdings.get(version, MaterializationRecord)
     if record is not None:
         _require_assets(core, worker, (record.body.asset,))
         _require_intent(core, worker, record.body.intent)
@@ -125,12 +125,12 @@ def _require_held(core: CoalitionCore, worker: WorkerToken, held: HeldRun | None
             _require_realm(worker, step.realm)
 
 
-def _require_refusal(core: CoalitionCore, worker: WorkerToken, form: RefusalForm) -> None:
+def _require_refusal(core: CoalitionCore, worker: WorkerToken, form: RefusalRequest) -> None:
     """The token must cover the outputs, and each known input that the worker's intents of the run do not name."""
     _require_assets(core, worker, form.assets)
     known = _inputs_of_run(core, worker, form.run) if form.inputs else frozenset[bytes]()
     for read in form.inputs:
-        version = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
+        version = core.holdings.get(id_in_form(read.actuation, "actuation"), MaterializationRecord)
         if version is not None and version.id not in known:
             _require_assets(core, worker, (version.body.asset,))
 
@@ -145,7 +145,7 @@ def _inputs_of_run(core: CoalitionCore, worker: WorkerToken, run: str) -> frozen
 def _require_assets(core: CoalitionCore, worker: WorkerToken, names: Iterable[str]) -> None:
     for asset in (asset_id(core, name) for name in names):
         if not worker.covers(asset):
-            raise Refused(
+            raise RequestRefusedError(
                 "outside_of_token",
                 f"The token for the worker {worker.name} does not cover {asset}. It covers only:"
                 f" {', '.join(worker.assets)}",
@@ -158,7 +158,7 @@ def _require_assets(core: CoalitionCore, worker: WorkerToken, names: Iterable[st
 
 def _require_realm(worker: WorkerToken, realm: str) -> None:
     if realm != worker.realm:
-        raise Refused(
+        raise RequestRefusedError(
             "outside_of_token",
             f"This step runs in the environment {realm}, but the token for the worker {worker.name} is"
             f" limited to {worker.realm}.",

@@ -15,13 +15,13 @@ from comity.attestation.evaluation.adverse import OUT_OF_DATE, is_mark, says_out
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.evaluation.recognition import vouchings
 from comity.attestation.evaluation.reporting_rights import ReportingRights, is_report, may_report, way_up
-from comity.attestation.evaluation.reviews import CountedStatements
+from comity.attestation.evaluation.reviews import ValidCodeStatements
 from comity.attestation.state_machines.releases import COPY_DECLINED
-from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.messages.vouchers import vouched_rows
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.contradictions import RULES
-from comity.protocol.bodies.execution import ItemClass, Permit, Vote
+from comity.protocol.bodies.execution import PartitionGroup, Permit, Vote
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, OUTCOMES
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
 from comity.protocol.errors import DecodeError, VerificationError
@@ -30,7 +30,7 @@ from comity.protocol.serialization.name_escaping import assets_as_written
 from comity.protocol.serialization.toml_values import date_of
 from comity.protocol.serialization.verified import AnyRecord
 
-RecordsAbout = Callable[[bytes], Sequence[Stored]]
+RelatedRecordLookup = Callable[[bytes], Sequence[StoredRecord]]
 ADVERSE: Final = ("revocation", "suspension", "actuation", "observation", "verification", "misbehaviour")
 """The kinds of records that can be adverse."""
 _REPORTED: Final = ("actuation", "observation", "intent")
@@ -39,7 +39,7 @@ _BY_KIND: Final = {"revocation": "revoked", "suspension": "suspended", "misbehav
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class AdverseFinding:
     """The adverse `record`, which counts against `target`.
 
     Attributes:
@@ -47,8 +47,8 @@ class Finding:
         proof: the ids of the records by which a stranger derives the finding.
     """
 
-    record: Stored
-    target: Stored
+    record: StoredRecord
+    target: StoredRecord
     what: str
     proof: tuple[bytes, ...]
 
@@ -64,7 +64,7 @@ class Finding:
         first = f"{date_of(self.record.header.at)} {self.what} {self.target.header.kind} {self.target.id.hex()[:16]}"
         return " ".join((first, *(f"{name}={value}" for name, value in details.items() if value)))
 
-    def sentence(self, past: PastGovernance) -> str:
+    def sentence(self, past: GovernanceHistory) -> str:
         """Return the finding as a sentence that begins in lowercase."""
         body, header, words = self.record.body, self.record.header, past.words
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
@@ -83,7 +83,7 @@ class Finding:
         )
 
 
-def _record_phrase(record: Stored, past: PastGovernance) -> str:
+def _record_phrase(record: StoredRecord, past: GovernanceHistory) -> str:
     kind, short, words = record.header.kind, record.id.hex()[:16], past.words
     if kind == "credential":
         return words("record.credential", holder=past.holder(record.id)[0])
@@ -100,7 +100,7 @@ def _record_phrase(record: Stored, past: PastGovernance) -> str:
     return words("record.other", kind=words.format_name("kind", kind), id=short, member=record.header.member)
 
 
-class _Verified(dict[bytes, Any]):
+class _LazyVerifiedRecords(dict[bytes, Any]):
     """Records in the form that the judgement reads. Each is read when it is first asked for."""
 
     def __init__(self, read: Callable[[bytes], AnyRecord | None]) -> None:
@@ -118,17 +118,17 @@ class _Verified(dict[bytes, Any]):
         return super().get(wanted) or self.setdefault(wanted, self._read(wanted))
 
 
-class Findings:
+class AdverseRecordFinder:
     """Finds the adverse records that count. `against` returns all that name a record, whoever wrote them."""
 
-    def __init__(self, past: PastGovernance, against: RecordsAbout) -> None:
+    def __init__(self, past: GovernanceHistory, against: RelatedRecordLookup) -> None:
         self._past, self._against = past, against
         self._directory: KeyDirectory | None = None
         self._links: dict[bytes, AnyRecord] = {}
-        self._of_record: dict[bytes, list[Finding]] = {}
-        self._of_authority: dict[bytes, list[Finding]] = {}
+        self._of_record: dict[bytes, list[AdverseFinding]] = {}
+        self._of_authority: dict[bytes, list[AdverseFinding]] = {}
 
-    def behind(self, records: Iterable[Stored | None], at: int) -> list[Finding]:
+    def behind(self, records: Iterable[StoredRecord | None], at: int) -> list[AdverseFinding]:
         """The findings on some records and on the authority over their keys, the oldest first.
 
         Suspensions that ended before the time `at` are left out.
@@ -142,13 +142,13 @@ class Findings:
         }
         return [findings[key] for key in sorted(findings)]
 
-    def is_revoked(self, record: Stored) -> bool:
+    def is_revoked(self, record: StoredRecord) -> bool:
         """Whether somebody who is entitled to it has revoked a record."""
         return any(finding.what == "revoked" for finding in self._on_record(record))
 
-    def code(self, votes: Iterable[Stored]) -> list[CountedStatements]:
+    def code(self, votes: Iterable[StoredRecord]) -> list[ValidCodeStatements]:
         """For each class: the statements about code that all of some votes counted. Empty if a record is missing."""
-        held = _Verified(self._find_verified)
+        held = _LazyVerifiedRecords(self._find_verified)
         try:
             different = {(vote.body.ask, vote.body.adverse): vote for vote in votes}.values()
             return counted_by(
@@ -158,12 +158,12 @@ class Findings:
         except (KeyError, DecodeError):
             return []
 
-    def vouched(self, permit: Permit, group: ItemClass) -> Iterator[str]:
+    def vouched(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
         """The vouchers that a permit rests on for one class, as the field `vouched_by` has them."""
         ask = self._past.find(permit.ask) if self._past.recognises(permit.epoch) else None
         if ask is None:
             return
-        held = _Verified(self._find_verified)
+        held = _LazyVerifiedRecords(self._find_verified)
         for row in vouched_rows(vouchings(permit, [group], held.get, self._past.governance(permit.epoch))):
             asset, signers = assets_as_written(row["asset"]), " ".join(row["signers"])
             yield self._past.words(
@@ -174,7 +174,7 @@ class Findings:
                 signers=signers,
             )
 
-    def _on_authority(self, authority: bytes | None) -> list[Finding]:
+    def _on_authority(self, authority: bytes | None) -> list[AdverseFinding]:
         if authority is None:
             return []
         if authority not in self._of_authority:
@@ -183,22 +183,22 @@ class Findings:
             ]
         return self._of_authority[authority]
 
-    def _chain(self, authority: bytes | None) -> list[Stored]:
+    def _chain(self, authority: bytes | None) -> list[StoredRecord]:
         """A certificate, or a credential with those above it."""
-        links: list[Stored] = []
+        links: list[StoredRecord] = []
         while authority is not None and len(links) <= CHAIN_MAX and (link := self._past.find(authority)):
             links.append(link)
             authority = link.authority
         return links
 
-    def _on_record(self, record: Stored) -> list[Finding]:
+    def _on_record(self, record: StoredRecord) -> list[AdverseFinding]:
         if not self._against(record.id):
             return []
         if record.id not in self._of_record:
             self._of_record[record.id] = list(self._counting_objections(record))
         return self._of_record[record.id]
 
-    def _counting_objections(self, record: Stored) -> Iterator[Finding]:
+    def _counting_objections(self, record: StoredRecord) -> Iterator[AdverseFinding]:
         for objection in self._against(record.id):
             adverse, target = self._verified(objection), self._verified(record)
             if adverse is None or target is None:
@@ -208,19 +208,21 @@ class Findings:
             if (kind == "misbehaviour" and objection.body.rule in RULES) or takes_back(
                 adverse, target, self._links, None
             ):
-                yield Finding(objection, record, _BY_KIND[kind], (objection.id,))
+                yield AdverseFinding(objection, record, _BY_KIND[kind], (objection.id,))
             elif kind == "actuation":
                 if target.header.kind == kind and adverse.member == target.member:
-                    yield Finding(objection, record, str(objection.header.outcome), (objection.id,))
+                    yield AdverseFinding(objection, record, str(objection.header.outcome), (objection.id,))
             elif is_report(adverse) and target.header.kind in _REPORTED:
                 rules = self._rules_that_count(adverse, target)
                 what = "marked" if is_mark(adverse, target) else str(objection.header.outcome)
                 if target.header.kind == "actuation" and says_out_of_date(objection.body):
                     what = OUT_OF_DATE
                 if rules:
-                    yield Finding(objection, record, what, (objection.id, *(rule.id for rule in rules)))
+                    yield AdverseFinding(
+                        objection, record, what, (objection.id, *(rule.id for rule in rules))
+                    )
 
-    def _rules_that_count(self, report: AnyRecord, target: AnyRecord) -> list[Stored]:
+    def _rules_that_count(self, report: AnyRecord, target: AnyRecord) -> list[StoredRecord]:
         """The newest taxonomy and policies; empty if they disallow the report, or it or its authority is taken back."""
         rules = self._past.newest_rules()
         for step in way_up(report, self._links):
@@ -241,7 +243,7 @@ class Findings:
         record = self._past.find(wanted)
         return self._verified(record) if record else None
 
-    def _verified(self, record: Stored) -> AnyRecord | None:
+    def _verified(self, record: StoredRecord) -> AnyRecord | None:
         """A record in the form that the judgement reads; None if no member answers for its key."""
         if self._directory is None:
             self._directory = KeyDirectory()

@@ -11,8 +11,8 @@ from typing import Any, Final, cast
 import msgspec
 
 from comity.attestation.authority.epochs import chain
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.store.history import History, Stored
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.store.history import HistoryReader, StoredRecord
 from comity.protocol.decision_inputs.record_dependencies import closure
 from comity.protocol.errors import StoreError
 from comity.protocol.exchange.bundle import governing_bodies
@@ -20,14 +20,14 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_
 
 BYTES_MAX: Final = BUNDLE_BYTES_MAX * 3 // 8
 """Bytes of the records of one bundle. A record takes five times its size in memory while a bundle is made."""
-RecordsById = dict[bytes, Stored]
+RecordsById = dict[bytes, StoredRecord]
 
 
-class _TooLongError(Exception):
+class _BundleTooLargeError(Exception):
     """The targets depend on more records than a bundle holds."""
 
 
-class Bundler:
+class ReportBundleBuilder:
     """Finds what targets depend on, and encodes it.
 
     Args:
@@ -38,7 +38,7 @@ class Bundler:
     """
 
     def __init__(
-        self, store: History, past: PastGovernance, fetch: Callable[[Sequence[bytes]], None]
+        self, store: HistoryReader, past: GovernanceHistory, fetch: Callable[[Sequence[bytes]], None]
     ) -> None:
         self._store, self._past, self._fetch = store, past, fetch
         self.unproved: set[bytes] = set()
@@ -72,7 +72,7 @@ class Bundler:
                 self.unproved |= missing
                 targets = self._provable(targets)
                 held, _ = self._dependencies(targets)
-        except _TooLongError:
+        except _BundleTooLargeError:
             if len(targets) == 1:
                 self.unproved.update(targets)
             else:
@@ -95,7 +95,7 @@ class Bundler:
                 held[record_id] = record
                 size += len(record.parts[0]) + len(record.parts[2])
                 if size > BYTES_MAX or len(held) > BUNDLE_RECORDS_MAX // 2:
-                    raise _TooLongError
+                    raise _BundleTooLargeError
 
         add(targets)
         used = {record.body.epoch for record in held.values() if record.header.kind == "vote"}
@@ -108,7 +108,7 @@ class Bundler:
         add(record.id for record in governing if record is not None)
         return held | self._commits, missing
 
-    def _closure(self, targets: Iterable[bytes], skipped: Any) -> Iterator[tuple[bytes, Stored | None]]:
+    def _closure(self, targets: Iterable[bytes], skipped: Any) -> Iterator[tuple[bytes, StoredRecord | None]]:
         find, unproved = self._store.find, self.unproved
         if unproved or skipped:
             return cast("Any", closure)(targets, lambda i: None if i in unproved or i in skipped else find(i))  # type: ignore[no-any-return]

@@ -16,9 +16,9 @@ from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.logs.witness import with_two_histories
 from comity.node.audit.log_files import (
-    Keys,
-    Mark,
-    Stated,
+    CheckpointKeys,
+    LogManifest,
+    LogTimestamp,
     bounds,
     headers_of,
     ids_of,
@@ -26,17 +26,17 @@ from comity.node.audit.log_files import (
     roots_of,
     scratch_database,
 )
-from comity.node.audit.log_verdict import Late, Log, Verdict
+from comity.node.audit.log_verdict import LateRecord, LogSummary, LogVerdict
 from comity.node.audit.missing_rows import add_missing_rows
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.prunings import Prunings, controls_among
-from comity.node.audit.rows import Row
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.prunings import PruningTracker, controls_among
+from comity.node.audit.rows import ReportRow
 from comity.node.audit.signed_folder import verified_bundle
-from comity.node.audit.statement import Audit
+from comity.node.audit.statement import ReportStatement
 from comity.node.audit.store_gaps import NAMED_MAX
-from comity.node.audit.timeline import Arrival, is_of_timeline, timeline_of
+from comity.node.audit.timeline import ArrivalWindow, is_of_timeline, timeline_of
 from comity.node.audit.witnesses import confirm, read_witnesses
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import ASK_PAST_S, LATE_S
 from comity.protocol.serialization.identifiers import sha256
@@ -44,14 +44,14 @@ from comity.protocol.serialization.toml_values import date_of
 
 
 def derive_verdict(
-    folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], progress: OnProgress
-) -> Verdict:
+    folder: Path, audit: ReportStatement, roots: Roots, rows: Iterable[ReportRow], progress: OnProgress
+) -> LogVerdict:
     """The verdict on a report with a log. Its files are those that were signed.
 
     Raises:
         DecodeError, VerificationError: a file of the log has not the form that the statement gives it.
     """
-    reading = _Reading(folder, audit, roots)
+    reading = _LogChecker(folder, audit, roots)
     progress("checking the log", 0, 0)
     reading.read_logs()
     reading.read_controls()
@@ -69,15 +69,15 @@ def derive_verdict(
     return reading.verdict
 
 
-class _Reading:
-    def __init__(self, folder: Path, audit: Audit, roots: Roots) -> None:
-        self._folder, self._audit, self.stated = folder, audit, audit.log or Stated()
+class _LogChecker:
+    def __init__(self, folder: Path, audit: ReportStatement, roots: Roots) -> None:
+        self._folder, self._audit, self.stated = folder, audit, audit.log or LogManifest()
         self._since, self._before = audit.question.since, audit.question.before
         self._words = audit.words
-        self.verdict, self._held = Verdict(words=audit.words), dict[bytes, Stored]()
+        self.verdict, self._held = LogVerdict(words=audit.words), dict[bytes, StoredRecord]()
         self.marks, self._places = self.verdict.marks, dict[bytes, int]()
         self._add = self.verdict.coverage.add
-        self._past = PastGovernance(
+        self._past = GovernanceHistory(
             self._held.get, audit.member, audit.made, names=audit.question.names, form=audit.v
         )
         for name in self.stated.bundles:
@@ -91,7 +91,7 @@ class _Reading:
             self._held.update(bundle.held | {epoch.id: epoch for epoch in bundle.epochs})
             self._past.learn(bundle.epochs, bundle.held.values())
         self.verdict.epochs = list(self._past.epochs.values())
-        self.keys = Keys(audit.member, self._held.values(), self.stated.witnesses)
+        self.keys = CheckpointKeys(audit.member, self._held.values(), self.stated.witnesses)
 
     def read_logs(self) -> None:
         """Hash the ids of each log, and compare the roots with those that the node has signed."""
@@ -114,7 +114,7 @@ class _Reading:
             )
             newest = max((head.size for head in sound), default=0)
             node = next((note.certificate.node for note, _ in notes if note is not None), "")
-            self.verdict.logs.append(Log(origin, size, roots[size].hex(), newest, node))
+            self.verdict.logs.append(LogSummary(origin, size, roots[size].hex(), newest, node))
             keys = {sha256(key_file_of(note)).hex() for note, _ in notes if note is not None}
             name = self.stated.file(origin, "vkey")
             if self._audit.files.get(name) not in (None, *keys):
@@ -139,7 +139,7 @@ class _Reading:
         first = begins.get(verdict.logs[0].origin) if verdict.logs else None
         if first is not None and first.header.at >= self._before:
             verdict.doubt(words("doubt.log_after_period", at=date_of(first.header.at)), "enforced", "whole")
-        if lacking := Prunings(controls_among(records, self._past), words).lacking:
+        if lacking := PruningTracker(controls_among(records, self._past), words).lacking:
             self._add(lacking)
         timeline = timeline_of(records, self._past, self._since, self._before, dict(self._arrivals()))
         verdict.timeline = timeline.events
@@ -161,7 +161,7 @@ class _Reading:
                 else:
                     verdict.remarks.append(text)
 
-    def _arrivals(self) -> Iterator[tuple[str, Arrival]]:
+    def _arrivals(self) -> Iterator[tuple[str, ArrivalWindow]]:
         """Date the first leaf of each epoch and owner's policy. Their own times say only when they were written."""
         # A node keeps few checkpoints, so its own requests narrow the time. A request may have come back from a
         # partner after a loss, so only a checkpoint shows that a leaf existed.
@@ -177,16 +177,16 @@ class _Reading:
         for record, place in self._places.items():
             lacked = (mark.at for mark in self.marks if mark.place <= place and mark.witness is None)
             held = min((mark.at for mark in self.marks if mark.place > place), default=0)
-            yield record.hex(), Arrival(max([asked.get(place, 0), *lacked]), held)
+            yield record.hex(), ArrivalWindow(max([asked.get(place, 0), *lacked]), held)
 
-    def _read_rows(self, rows: Iterable[Row], pruned: int) -> None:
+    def _read_rows(self, rows: Iterable[ReportRow], pruned: int) -> None:
         if unlogged := add_missing_rows(self.verdict, self._folder, self._audit, rows, pruned):
             # Another node of the organization has its own log.
             has_other_node = len({certificate.node for certificate in self.keys.own}) > 1
             notes = self.verdict.remarks if has_other_node else self.verdict.gaps
             notes.append(self._words("doubt.unlogged", count=unlogged))
 
-    def read_headers(self, rows: Iterable[Row]) -> None:
+    def read_headers(self, rows: Iterable[ReportRow]) -> None:
         """Check the headers of the period. Without a filter, also that the rows leave out no request."""
         verdict, total, words = self.verdict, self.stated.size, self._words
         if self.stated.headers is None:
@@ -206,7 +206,7 @@ class _Reading:
             verdict.remarks.append(
                 words("proof.existed", count=begin.place, at=date_of(begin.at), source=who)
             )
-        prunings = Prunings(controls_among(verdict.records.values(), self._past), words)
+        prunings = PruningTracker(controls_among(verdict.records.values(), self._past), words)
         has_begun, pruned = False, 0
         for place, record, header in headers_of(self._folder, self.stated):
             if header is None:
@@ -224,9 +224,11 @@ class _Reading:
             verdict.doubt(words("doubt.pruned_in_period", count=pruned), "whole")
 
 
-def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]) -> None:
+def add_late(
+    verdict: LogVerdict, folder: Path, audit: ReportStatement, marks: Sequence[LogTimestamp]
+) -> None:
     """Add the records that state a time well before that of a mark which lacks them."""
-    stated, ordered = audit.log or Stated(), sorted(marks, key=lambda mark: mark.place)
+    stated, ordered = audit.log or LogManifest(), sorted(marks, key=lambda mark: mark.place)
     places, latest = [mark.place for mark in ordered], [0, *accumulate((mark.at for mark in ordered), max)]
     keys = {record.header.key for record in verdict.controls("log_begins") if record.member == audit.member}
 
@@ -234,7 +236,9 @@ def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]
         for place, record, header in headers_of(folder, stated):
             absent = latest[bisect_right(places, place)]
             if header is not None and header.at < min(absent - LATE_S, audit.question.before):
-                late = Late(record.hex(), header.kind, header.member, header.at, absent, header.key in keys)
+                late = LateRecord(
+                    record.hex(), header.kind, header.member, header.at, absent, header.key in keys
+                )
                 yield record, place, msgspec.json.encode(late)
 
     with scratch_database("CREATE TABLE late (id PRIMARY KEY, place, said)") as sets:
@@ -243,7 +247,7 @@ def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]
             sets.executemany("DELETE FROM late WHERE ? < place AND id = ?", ids_of(folder, stated))
         verdict.late, verdict.late_count, verdict.own_late_count = [], 0, 0
         for (encoded,) in sets.execute("SELECT said FROM late ORDER BY place"):
-            late = msgspec.json.decode(encoded, type=Late)
+            late = msgspec.json.decode(encoded, type=LateRecord)
             verdict.late_count += 1
             verdict.own_late_count += late.own
             verdict.late += [late][: NAMED_MAX - len(verdict.late)]

@@ -13,13 +13,21 @@ from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit.completeness import add_late, derive_verdict
 from comity.node.audit.file_encoding import rows_in
-from comity.node.audit.log_files import Earlier, Mark, Stated, headers_of, ids_of, roots_of, scratch_database
-from comity.node.audit.log_verdict import Log, Verdict
+from comity.node.audit.log_files import (
+    EarlierReportRef,
+    LogManifest,
+    LogTimestamp,
+    headers_of,
+    ids_of,
+    roots_of,
+    scratch_database,
+)
+from comity.node.audit.log_verdict import LogSummary, LogVerdict
 from comity.node.audit.signed_folder import STATEMENT, digest_of, verified_statement
-from comity.node.audit.statement import Audit, audit_in
+from comity.node.audit.statement import ReportStatement, audit_in
 from comity.node.audit.wording import NEWEST_FORM, load_wording
 from comity.node.audit.zip_extraction import unpacked
-from comity.node.store.history import Heading
+from comity.node.store.history import HeaderSummary
 from comity.protocol.bodies.control_changes import number_in
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import LATE_S
@@ -35,8 +43,8 @@ class EarlierReport:
 
     name: Path
     folder: Path
-    audit: Audit
-    stated: Stated
+    audit: ReportStatement
+    stated: LogManifest
     roots: Roots
 
     @property
@@ -83,7 +91,7 @@ def earlier_report(
 
 
 def check_after(
-    verdict: Verdict, folder: Path, audit: Audit, earlier: EarlierReport, progress: OnProgress
+    verdict: LogVerdict, folder: Path, audit: ReportStatement, earlier: EarlierReport, progress: OnProgress
 ) -> bool:
     """Add the result of the comparison to a verdict. Returns whether the history continues.
 
@@ -91,7 +99,7 @@ def check_after(
         ConfigError: the two reports cannot be compared.
     """
     seen = _earlier_verdict(verdict, audit, earlier, progress)
-    stated, coverage, count = audit.log or Stated(), verdict.coverage, verdict.coverage.missing_count
+    stated, coverage, count = audit.log or LogManifest(), verdict.coverage, verdict.coverage.missing_count
     for log in seen.logs:
         roots = roots_of(folder, stated, log.origin, [log.size]) if log.origin in stated.logs else {}
         if roots.get(log.size) != bytes.fromhex(log.root):
@@ -104,7 +112,7 @@ def check_after(
             described = _describe(record.id, record.header)
             coverage.add(f"This report's timeline is missing {described}, which is in the earlier report.")
     size, made_at = earlier.stated.size, earlier.audit.made
-    add_late(verdict, folder, audit, [*verdict.marks, Mark(size, made_at)])
+    add_late(verdict, folder, audit, [*verdict.marks, LogTimestamp(size, made_at)])
     if coverage.missing_count > count:
         return False
     verdict.remarks.append(
@@ -113,20 +121,22 @@ def check_after(
     return True
 
 
-def _describe(record: bytes, header: Heading | None) -> str:
+def _describe(record: bytes, header: HeaderSummary | None) -> str:
     """Return a reference to a record. Comparisons are never stored in a report, so they use the newest wording."""
     return load_wording(NEWEST_FORM).describe_record(header, record) if header else f"record {record.hex()}"
 
 
-def _earlier_verdict(verdict: Verdict, audit: Audit, earlier: EarlierReport, progress: OnProgress) -> Verdict:
+def _earlier_verdict(
+    verdict: LogVerdict, audit: ReportStatement, earlier: EarlierReport, progress: OnProgress
+) -> LogVerdict:
     """The verdict on an earlier report that can be compared."""
     if earlier.audit.made > audit.made:
         raise ConfigError(
             f"--after {earlier.name} is newer than the report being verified. Verify the newer report, and pass the"
             " older one to --after."
         )
-    named = (audit.log or Stated()).after
-    if named is not None and named != Earlier(earlier.digest, earlier.audit.made):
+    named = (audit.log or LogManifest()).after
+    if named is not None and named != EarlierReportRef(earlier.digest, earlier.audit.made):
         raise ConfigError(
             f"--after {earlier.name}: Comity cannot compare these reports. This short report can only be compared"
             f" with the report that it continues, which is dated {date_of(named.made)}. Pass that report to --after, or"
@@ -143,7 +153,12 @@ def _earlier_verdict(verdict: Verdict, audit: Audit, earlier: EarlierReport, pro
 
 
 def _add_break(
-    verdict: Verdict, seen: Verdict, log: Log, folder: Path, stated: Stated, earlier: EarlierReport
+    verdict: LogVerdict,
+    seen: LogVerdict,
+    log: LogSummary,
+    folder: Path,
+    stated: LogManifest,
+    earlier: EarlierReport,
 ) -> None:
     """Add that a log does not continue. Only two whole reports show which records are gone."""
     add, text = verdict.coverage.add, f"The log {log.origin} does not continue from the earlier report"
@@ -162,8 +177,8 @@ def _add_break(
 
 
 def _removed_or_moved(
-    earlier: Path, old: Stated, origin: str, same: int, folder: Path, new: Stated
-) -> tuple[str, dict[bytes, Heading | None]]:
+    earlier: Path, old: LogManifest, origin: str, same: int, folder: Path, new: LogManifest
+) -> tuple[str, dict[bytes, HeaderSummary | None]]:
     """The first records of an earlier log that a report lacks, or else the first moved one, with words for which."""
     with scratch_database("CREATE TABLE gone (id PRIMARY KEY)") as sets:
         sets.executemany(
@@ -174,13 +189,18 @@ def _removed_or_moved(
         moved = sets.execute(first, (1,)).fetchall()
         sets.executemany("DELETE FROM gone WHERE id = ?", (leaf[1:] for leaf in ids_of(folder, new)))
         lacking = sets.execute(first, (GONE_NAMED_MAX,)).fetchall()
-    gone: dict[bytes, Heading | None] = dict.fromkeys(record for (record,) in lacking or moved)
+    gone: dict[bytes, HeaderSummary | None] = dict.fromkeys(record for (record,) in lacking or moved)
     gone |= {record: header for _, record, header in headers_of(earlier, old) if record in gone}
     return "Removed or changed" if lacking else "Moved to a different log position", gone
 
 
 def _explain_break(
-    verdict: Verdict, seen: Verdict, old: Log, new: Log | None, same: int, first: Heading | None
+    verdict: LogVerdict,
+    seen: LogVerdict,
+    old: LogSummary,
+    new: LogSummary | None,
+    same: int,
+    first: HeaderSummary | None,
 ) -> str:
     """Say what the signed records show about a log that differs after its first `same` leaves."""
     if new is not None and same < min(old.signed, new.signed):

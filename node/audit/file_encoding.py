@@ -10,18 +10,18 @@ import msgspec
 
 from comity.node.audit.csv_escaping import MARK, line_of
 from comity.node.audit.legacy.formats import LAST_COLUMNS
-from comity.node.audit.rows import OUTCOMES, Row, in_words
+from comity.node.audit.rows import OUTCOMES, ReportRow, in_words
 from comity.node.audit.signed_folder import decoded, wrong
-from comity.node.audit.statement import LINES, Audit
+from comity.node.audit.statement import LINES, ReportStatement
 from comity.node.client.json_values import plain
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 
 RULE_KINDS: Final = ("taxonomy", "policy", "owner_policy")
 
 
-def finish_row(audit: Audit, row: Row, bundle: str, rows_withheld: int) -> Row:
+def finish_row(audit: ReportStatement, row: ReportRow, bundle: str, rows_withheld: int) -> ReportRow:
     """Add to a row what does not follow from records."""
     row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row, audit.v)
     if rows_withheld or not bundle:
@@ -31,30 +31,30 @@ def finish_row(audit: Audit, row: Row, bundle: str, rows_withheld: int) -> Row:
     return row
 
 
-def _fields(audit: Audit) -> tuple[str, ...]:
+def _fields(audit: ReportStatement) -> tuple[str, ...]:
     last = LAST_COLUMNS.get(audit.v)
-    return Row.__struct_fields__[: Row.__struct_fields__.index(last) + 1 if last else None]
+    return ReportRow.__struct_fields__[: ReportRow.__struct_fields__.index(last) + 1 if last else None]
 
 
-def sheet_head(audit: Audit) -> bytes:
+def sheet_head(audit: ReportStatement) -> bytes:
     return (MARK + line_of(_fields(audit))).encode()
 
 
-def sheet_line(audit: Audit, row: Row) -> bytes:
+def sheet_line(audit: ReportStatement, row: ReportRow) -> bytes:
     return line_of(msgspec.structs.astuple(row)[: len(_fields(audit))]).encode()
 
 
-def json_line(audit: Audit, row: Row) -> bytes:
+def json_line(audit: ReportStatement, row: ReportRow) -> bytes:
     fields = _fields(audit)
     return msgspec.json.encode(dict(zip(fields, msgspec.structs.astuple(row), strict=False))) + b"\n"
 
 
-def row_key(row: Row) -> tuple[str, str, str]:
+def row_key(row: ReportRow) -> tuple[str, str, str]:
     """Tells the rows of a matter apart, except for partitions of an asset that declare other columns."""
     return row.asset, row.decision, row.answer
 
 
-def rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
+def rule_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, bytes]]:
     """The texts of the taxonomies and policies among some records, each with its path."""
     for record in records:
         if record.header.kind in RULE_KINDS:
@@ -92,10 +92,10 @@ def rules_by_epoch(epochs: Iterable[Epoch], used: Collection[int | None]) -> dic
     }
 
 
-def rows_in(folder: Path) -> Iterator[Row]:
+def rows_in(folder: Path) -> Iterator[ReportRow]:
     with (folder / LINES).open("rb") as file:
         for number, line in enumerate(iter(lambda: file.readline(BUNDLE_BYTES_MAX), b""), 1):
-            row = decoded(line, Row, f"line {number} of {LINES}")
+            row = decoded(line, ReportRow, f"line {number} of {LINES}")
             if row.outcome not in OUTCOMES:
                 raise wrong(f"line {number} of {LINES} has the unrecognized outcome {row.outcome!r:.80}")
             yield row

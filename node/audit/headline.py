@@ -9,20 +9,20 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from comity.node.audit.log_files import Stated
-from comity.node.audit.log_verdict import Verdict
-from comity.node.audit.statement import Audit
-from comity.node.audit.timeline import Part
+from comity.node.audit.log_files import LogManifest
+from comity.node.audit.log_verdict import LogVerdict
+from comity.node.audit.statement import ReportStatement
+from comity.node.audit.timeline import HeadlineQuestion
 from comity.node.audit.wording import Wording
 from comity.protocol.serialization.toml_values import date_of
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class HeadlineResult:
     """A part of the headline, with at least one reason. *No* means that the report does not show it."""
 
     words: Wording
-    part: Part
+    part: HeadlineQuestion
     is_yes: bool
     reasons: list[str]
     until: int = 0
@@ -37,7 +37,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Headline:
-    answers: tuple[Answer, Answer, Answer]
+    answers: tuple[HeadlineResult, HeadlineResult, HeadlineResult]
     tone: Literal["green", "calm", "warning"]
 
     def value(self) -> dict[str, object]:
@@ -52,10 +52,10 @@ class Headline:
         }
 
 
-def headline_of(audit: Audit, verdict: Verdict, unproved: int) -> Headline:
+def headline_of(audit: ReportStatement, verdict: LogVerdict, unproved: int) -> Headline:
     """The headline of a report in which no bundle proves `unproved` rows."""
     words = audit.words
-    against: dict[Part, list[str]] = {part: [] for part in get_args(Part)}
+    against: dict[HeadlineQuestion, list[str]] = {part: [] for part in get_args(HeadlineQuestion)}
     if count := verdict.coverage.missing_count:
         against = {part: [words("headline.findings", count=count)] for part in against}
     for doubt in verdict.reasons():
@@ -79,43 +79,45 @@ def headline_of(audit: Audit, verdict: Verdict, unproved: int) -> Headline:
     return Headline(answers, "green" if witnessed.is_yes else "warning")
 
 
-def _omits_the_past(audit: Audit) -> bool:
-    headers = (audit.log or Stated()).headers
+def _omits_the_past(audit: ReportStatement) -> bool:
+    headers = (audit.log or LogManifest()).headers
     return headers is None or headers[0] > 0
 
 
-def _why_enforced(audit: Audit) -> str:
+def _why_enforced(audit: ReportStatement) -> str:
     text = audit.words("headline.enforced")
     return f"{text} {audit.words('headline.enforced_at_start')}" if _omits_the_past(audit) else text
 
 
-def _answer(words: Wording, part: Part, against: dict[Part, list[str]], otherwise: str) -> Answer:
-    return Answer(words, part, not against[part], against[part] or [otherwise])
+def _answer(
+    words: Wording, part: HeadlineQuestion, against: dict[HeadlineQuestion, list[str]], otherwise: str
+) -> HeadlineResult:
+    return HeadlineResult(words, part, not against[part], against[part] or [otherwise])
 
 
-def _is_own_word(verdict: Verdict) -> bool:
+def _is_own_word(verdict: LogVerdict) -> bool:
     if not verdict.confirmation.is_alone:
         return False
     former = {witness.member for witness in verdict.witnesses}
     return former.issuperset(verdict.confirmation.until)
 
 
-def _members_behind(audit: Audit, verdict: Verdict) -> list[str]:
+def _members_behind(audit: ReportStatement, verdict: LogVerdict) -> list[str]:
     """The members that do not confirm the whole period. The node may have shown them another history."""
     until, last = verdict.confirmation.until, audit.question.before - 1
     return [member for member in verdict.confirmation.members if until.get(member, 0) < last]
 
 
-def _witnessed_answer(audit: Audit, verdict: Verdict, against: list[str]) -> Answer:
+def _witnessed_answer(audit: ReportStatement, verdict: LogVerdict, against: list[str]) -> HeadlineResult:
     until, last = verdict.confirmation.until, audit.question.before - 1
     latest, words = max(until.values(), default=0), audit.words
     if against:
-        return Answer(words, "witnessed", is_yes=False, reasons=against)
+        return HeadlineResult(words, "witnessed", is_yes=False, reasons=against)
     if confirming := [name for name, at in until.items() if at >= max(last, 1)]:
         text = words("headline.cosigned", names=", ".join(confirming))
         if behind := _members_behind(audit, verdict):
             text += " " + words("headline.not_cosigned", names=", ".join(behind))
-        return Answer(words, "witnessed", is_yes=True, reasons=[text], until=latest)
+        return HeadlineResult(words, "witnessed", is_yes=True, reasons=[text], until=latest)
     if _is_own_word(verdict):
         text, latest = words("headline.one_member"), 0
     elif latest:
@@ -124,17 +126,17 @@ def _witnessed_answer(audit: Audit, verdict: Verdict, against: list[str]) -> Ans
         text = words("headline.period_unconfirmed")
     else:
         text = words("headline.no_cosignature")
-    return Answer(words, "witnessed", is_yes=False, reasons=[text], until=latest)
+    return HeadlineResult(words, "witnessed", is_yes=False, reasons=[text], until=latest)
 
 
-def attributed(text: str, audit: Audit) -> str:
+def attributed(text: str, audit: ReportStatement) -> str:
     """A finding or a doubt, marked if the operator has written it."""
     coverage = audit.coverage
     is_stated = text in coverage.missing or text in coverage.uncovered or text in coverage.restore_notes
     return audit.words("headline.attributed", text=text) if is_stated else text
 
 
-def describe_filters(audit: Audit) -> Iterator[str]:
+def describe_filters(audit: ReportStatement) -> Iterator[str]:
     """Yield a line for each condition of a report's filter."""
     words = audit.words
     for field, name in words.sections["filter"].items():
@@ -142,12 +144,12 @@ def describe_filters(audit: Audit) -> Iterator[str]:
             yield words("page.filter", name=name, values=words("page.either").join(values))
 
 
-def not_covered(audit: Audit, verdict: Verdict) -> Iterator[str]:
+def not_covered(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     """The limits of a report, for its first screen."""
     words = audit.words
     yield words("limits.outside")
     yield words("limits.others")
-    if earlier := (audit.log or Stated()).after:
+    if earlier := (audit.log or LogManifest()).after:
         yield words("limits.earlier", at=date_of(earlier.made))
     hidden = [
         words("limits.unlogged"),
@@ -163,9 +165,9 @@ def not_covered(audit: Audit, verdict: Verdict) -> Iterator[str]:
     yield words("limits.hidden", items="; ".join(hidden))
 
 
-def proofs(audit: Audit, verdict: Verdict) -> Iterator[str]:
+def proofs(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     """How far the log is proved, and by whom."""
-    stated, confirmation, words = audit.log or Stated(), verdict.confirmation, audit.words
+    stated, confirmation, words = audit.log or LogManifest(), verdict.confirmation, audit.words
     if not verdict.logs:
         yield words("proof.no_log")
         return
@@ -203,6 +205,6 @@ def proofs(audit: Audit, verdict: Verdict) -> Iterator[str]:
         )
 
 
-def notes_on_witnesses(verdict: Verdict) -> list[str]:
+def notes_on_witnesses(verdict: LogVerdict) -> list[str]:
     """Why witnesses are behind. The operator chooses the names of outside witnesses, and the reasons."""
     return [doubt.text for doubt in verdict.doubts if not doubt.parts]

@@ -22,11 +22,11 @@ from comity.node.audit.headline import (
     notes_on_witnesses,
     proofs,
 )
-from comity.node.audit.log_verdict import Verdict
-from comity.node.audit.row_counts import TOTALS, Tally
-from comity.node.audit.rows import OUTCOMES, Row
-from comity.node.audit.statement import Audit
-from comity.node.audit.templates import Demand
+from comity.node.audit.log_verdict import LogVerdict
+from comity.node.audit.row_counts import TOTALS, RowTally
+from comity.node.audit.rows import OUTCOMES, ReportRow
+from comity.node.audit.statement import ReportStatement
+from comity.node.audit.templates import Requirement
 from comity.node.audit.unicode_escapes import visible_on_page
 from comity.node.audit.wording import Wording
 from comity.protocol.serialization.toml_values import date_of
@@ -76,7 +76,7 @@ def _outcome(outcome: str) -> str:
     return f'<span class="word"><span class="key {_COLOURS.get(outcome, outcome)}"></span>{outcome}</span>'
 
 
-def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
+def page_of(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> bytes:
     """The page. The verdict knows only the witnesses that are members."""
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
     title = _escape(tally.template.title if tally.template is not None else audit.words("page.title"))
@@ -100,7 +100,7 @@ def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
     return "\n".join(parts).encode()
 
 
-def _first_screen(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
+def _first_screen(audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> Iterator[str]:
     question, words = audit.question, audit.words
     member, coalition = _escape(audit.member), _escape(audit.coalition)
     signed = words("page.signed", member=member, at=_time(date_of(audit.made)), coalition=coalition)
@@ -118,7 +118,7 @@ def _first_screen(audit: Audit, verdict: Verdict, headline: Headline) -> Iterato
     yield f"<h2>{words('page.not_covered')}</h2>{_list(not_covered(audit, verdict))}"
 
 
-def _reasons(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
+def _reasons(audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> Iterator[str]:
     coverage, words = verdict.coverage, audit.words
     if more := dict.fromkeys(reason for answer in headline.answers for reason in answer.reasons[1:]):
         yield f"<h2>{words('page.more_reasons')}</h2>{_list(more)}"
@@ -129,7 +129,7 @@ def _reasons(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str
         yield f"<p>{words('page.more_findings', count=unnamed)}</p>"
 
 
-def _log_sections(audit: Audit, verdict: Verdict) -> Iterator[str]:
+def _log_sections(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     words = audit.words
     events = [
         (_time(date_of(event.at)), _escape(event.text), f'<span class="word">{event.record[:16]}</span>')
@@ -142,7 +142,7 @@ def _log_sections(audit: Audit, verdict: Verdict) -> Iterator[str]:
     yield _list(proofs(audit, verdict))
 
 
-def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
+def _totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
     words = audit.words
     yield f"<h2>{words('page.totals')}</h2>"
     if not tally.rows:
@@ -169,7 +169,7 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
     yield from (_counts(tally, total) for total in TOTALS)
 
 
-def _counts(tally: Tally, demand: Demand) -> str:
+def _counts(tally: RowTally, demand: Requirement) -> str:
     counts, words = tally.groups[demand.by, demand.outcomes], tally.words
     if not counts:
         return f"<p>{words('page.no_such_rows')}</p>"
@@ -184,7 +184,7 @@ def _counts(tally: Tally, demand: Demand) -> str:
     return _table((*(words.format_name("column", name) for name in demand.by), counted), lines) + more
 
 
-def _chart(tally: Tally) -> Iterator[str]:
+def _chart(tally: RowTally) -> Iterator[str]:
     """Bars for the days from the first row to the last, or for the months."""
     try:
         first, last = (date.fromisoformat(pick(day for day, _ in tally.days)) for pick in (min, max))
@@ -213,7 +213,7 @@ def _chart(tally: Tally) -> Iterator[str]:
     yield "</svg>"
 
 
-def _demands(tally: Tally) -> Iterator[str]:
+def _demands(tally: RowTally) -> Iterator[str]:
     template, words = tally.template, tally.words
     if template is None:
         return
@@ -231,7 +231,7 @@ def _demands(tally: Tally) -> Iterator[str]:
     yield _table((words("page.demand"), words("page.shown"), words("page.not_shown")), lines, "wide")
 
 
-def _policies(audit: Audit, tally: Tally) -> Iterator[str]:
+def _policies(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
     words = audit.words
     yield f"<h2>{words('page.policies')}</h2>"
     yield _list(
@@ -242,7 +242,7 @@ def _policies(audit: Audit, tally: Tally) -> Iterator[str]:
         yield f"<p>{words('page.policies_unproved')}</p>"
 
 
-def _operators_word(audit: Audit, verdict: Verdict) -> Iterator[str]:
+def _operators_word(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     coverage, words = audit.coverage, audit.words
     yield _render_section(words("page.claims"), words("page.claims_intro"))
     notes = (
@@ -254,7 +254,7 @@ def _operators_word(audit: Audit, verdict: Verdict) -> Iterator[str]:
     yield f'<div class="word-of">{_list(notes)}</div>'
 
 
-def _decisions(tally: Tally) -> Iterator[str]:
+def _decisions(tally: RowTally) -> Iterator[str]:
     shown, words = tally.shown(), tally.words
     yield f"<h2>{words('page.decisions')}</h2>"
     if len(shown) < tally.rows:
@@ -263,7 +263,7 @@ def _decisions(tally: Tally) -> Iterator[str]:
     yield _table(heads, (_decision(row, words) for row in shown), "wide")
 
 
-def _decision(row: Row, words: Wording) -> tuple[str, str, str]:
+def _decision(row: ReportRow, words: Wording) -> tuple[str, str, str]:
     facts = {
         words("page.classes"): ", ".join(row.classes),
         words("page.classes_left"): ", ".join(row.classes_left),

@@ -19,9 +19,9 @@ import msgspec
 
 from comity.attestation.logs.notes import SIGNS, Verifier, parse_note, parse_verifier
 from comity.attestation.logs.origins import SignedCheckpoint, cosigner, signed_checkpoint
-from comity.attestation.logs.tree import GrowingTree, subtrees_between
+from comity.attestation.logs.tree import IncrementalMerkleTree, subtrees_between
 from comity.node.audit.signed_folder import wrong
-from comity.node.store.history import Heading, Stored, heading_of
+from comity.node.store.history import HeaderSummary, StoredRecord, heading_of
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, LATE_S, NOTE_BYTES_MAX
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, Natural, Timestamp, has_form
@@ -39,14 +39,14 @@ class Subtree(NamedTuple):
     root: HexDigest
 
 
-class Earlier(msgspec.Struct, frozen=True):
+class EarlierReportRef(msgspec.Struct, frozen=True):
     """The report that a short report continues: the digest of its statement, and its time."""
 
     statement: HexDigest
     made: Timestamp
 
 
-class Stated(msgspec.Struct, kw_only=True):
+class LogManifest(msgspec.Struct, kw_only=True):
     """The part of a statement that describes the folder `log`. A *place* counts the leaves of all logs, from 0.
 
     Attributes:
@@ -63,7 +63,7 @@ class Stated(msgspec.Struct, kw_only=True):
     witnesses: list[str] = []
     fresh: list[str] = []
     silent: dict[str, str] = {}
-    after: Earlier | None = None
+    after: EarlierReportRef | None = None
     subtrees: dict[str, list[Subtree]] = {}
 
     def __post_init__(self) -> None:
@@ -112,7 +112,7 @@ class Stated(msgspec.Struct, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class LogTimestamp:
     """A signed time at which the leaves before a place existed. `witness` is None for the node's own word."""
 
     place: int
@@ -122,7 +122,7 @@ class Mark:
     """The other member whose certificate names the witness's key."""
 
 
-class Keys:
+class CheckpointKeys:
     """The keys that sign and cosign the checkpoints of a member.
 
     Args:
@@ -133,7 +133,7 @@ class Keys:
         unknown: the names in the notes that were read for which the report has no key.
     """
 
-    def __init__(self, member: str, records: Iterable[Stored], stated: Sequence[str]) -> None:
+    def __init__(self, member: str, records: Iterable[StoredRecord], stated: Sequence[str]) -> None:
         held = list(records)
         nodes = [record for record in held if record.header.kind == "node_certificate"]
         revocations = (r for r in held if r.authority is None and r.header.kind == "revocation")
@@ -155,8 +155,8 @@ class Keys:
         self.unknown: set[str] = set()
 
     def read(
-        self, folder: Path, stated: Stated, origin: str
-    ) -> Iterator[tuple[SignedCheckpoint | None, list[Mark]]]:
+        self, folder: Path, stated: LogManifest, origin: str
+    ) -> Iterator[tuple[SignedCheckpoint | None, list[LogTimestamp]]]:
         """The checkpoints of a log, each with its times. None stands for a note that the log's key has not signed."""
         with (folder / stated.file(origin, "checkpoint")).open("rb") as file:
             newest = file.read(NOTE_BYTES_MAX + 1)
@@ -170,21 +170,21 @@ class Keys:
             own = cosigner(signed.certificate.node, signed.certificate.key)
             times = ((key, note.cosignature(key)) for key in (own, *self._witnesses))
             marks = (
-                Mark(place, signed_at[0], None if key is own else key, self.members.get(key, ""))
+                LogTimestamp(place, signed_at[0], None if key is own else key, self.members.get(key, ""))
                 for key, signed_at in times
                 if signed_at
             )
             yield signed, [mark for mark in marks if has_form(mark.at, Timestamp)]
 
 
-def bounds(marks: Sequence[Mark], since: int, before: int, total: int) -> tuple[Mark, int]:
+def bounds(marks: Sequence[LogTimestamp], since: int, before: int, total: int) -> tuple[LogTimestamp, int]:
     """The mark after which a period begins, and the place from which on all records of that period are late.
 
     The time of a witness counts before the node's own. The mark has the place 0 if nothing dates the beginning.
     """
     inside = min((mark.place for mark in marks if mark.at >= since - LATE_S), default=total)
     early = (mark for mark in marks if mark.at < since - LATE_S and mark.place <= inside)
-    begin = max(early, key=lambda mark: (mark.witness is not None, mark.place), default=Mark(0, 0))
+    begin = max(early, key=lambda mark: (mark.witness is not None, mark.place), default=LogTimestamp(0, 0))
     after = [mark for mark in marks if mark.witness] or marks
     return begin, min([total, *(mark.place for mark in after if mark.at >= before + LATE_S)])
 
@@ -209,7 +209,7 @@ def lines_of(path: Path) -> Iterator[bytes]:
 
 
 def ids_of(
-    folder: Path, stated: Stated, *origins: str, within: range = range(INT_MAX)
+    folder: Path, stated: LogManifest, *origins: str, within: range = range(INT_MAX)
 ) -> Iterator[tuple[int, bytes]]:
     """Place and id of the leaves that a report has, in some logs or in all."""
     for origin in origins or stated.logs:
@@ -226,9 +226,9 @@ def ids_of(
                     yield from zip(places, iter(partial(file.read, DIGEST_BYTES), b""), strict=False)
 
 
-def roots_of(folder: Path, stated: Stated, origin: str, sizes: Iterable[int]) -> dict[int, bytes]:
+def roots_of(folder: Path, stated: LogManifest, origin: str, sizes: Iterable[int]) -> dict[int, bytes]:
     """The roots of a log at some sizes. A root is empty if its size lies inside a subtree, or beyond the log."""
-    tree, roots = GrowingTree(), dict.fromkeys(sizes, b"")
+    tree, roots = IncrementalMerkleTree(), dict.fromkeys(sizes, b"")
     subtrees = {subtree.first: subtree for subtree in stated.subtrees.get(origin, ())}
     ids, size = ids_of(folder, stated, origin), stated.logs[origin]
     while True:
@@ -242,7 +242,7 @@ def roots_of(folder: Path, stated: Stated, origin: str, sizes: Iterable[int]) ->
             tree.add(next(ids)[1])
 
 
-def headers_of(folder: Path, stated: Stated) -> Iterator[tuple[int, bytes, Heading | None]]:
+def headers_of(folder: Path, stated: LogManifest) -> Iterator[tuple[int, bytes, HeaderSummary | None]]:
     """Place, id and header of each leaf in the period's range. A header that does not hash to the id is missing."""
     if stated.headers is None:
         return

@@ -10,15 +10,15 @@ from typing import Any, Literal
 
 import msgspec
 
-from comity.node.audit.log_files import Mark
-from comity.node.audit.store_gaps import Coverage
-from comity.node.audit.timeline import Doubt, Event, Part
+from comity.node.audit.log_files import LogTimestamp
+from comity.node.audit.store_gaps import StoreCoverage
+from comity.node.audit.timeline import HeadlineCaveat, HeadlineQuestion, TimelineEvent
 from comity.node.audit.wording import Wording
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.governance import Epoch
 
 
-class Log(msgspec.Struct, frozen=True):
+class LogSummary(msgspec.Struct, frozen=True):
     """One log of the node. `signed` is the size of the newest checkpoint that its ids lead to.
 
     `node` is empty if the log has no checkpoint.
@@ -31,7 +31,7 @@ class Log(msgspec.Struct, frozen=True):
     node: str
 
 
-class Witness(msgspec.Struct, frozen=True):
+class WitnessSummary(msgspec.Struct, frozen=True):
     """A key that has cosigned the first `records` leaves.
 
     `member` is empty unless a certificate names the key. `confirmed`: it is a member's, or the reader has named it.
@@ -46,7 +46,7 @@ class Witness(msgspec.Struct, frozen=True):
     confirmed: bool
 
 
-class Late(msgspec.Struct, frozen=True):
+class LateRecord(msgspec.Struct, frozen=True):
     """A record that states the time `at`, and that the log still lacked at `absent`. `own`: the node signed it."""
 
     record: str
@@ -57,7 +57,7 @@ class Late(msgspec.Struct, frozen=True):
     own: bool
 
 
-class Confirmation(msgspec.Struct, kw_only=True):
+class WitnessConfirmation(msgspec.Struct, kw_only=True):
     """How far the witnesses that count confirm a period.
 
     Attributes:
@@ -73,7 +73,7 @@ class Confirmation(msgspec.Struct, kw_only=True):
     is_alone: bool = False
 
 
-class Verdict(msgspec.Struct, kw_only=True):
+class LogVerdict(msgspec.Struct, kw_only=True):
     """The state of a report's log.
 
     Attributes:
@@ -88,38 +88,42 @@ class Verdict(msgspec.Struct, kw_only=True):
     """
 
     words: Wording
-    coverage: Coverage = msgspec.field(default_factory=Coverage)
-    doubts: list[Doubt] = []
+    coverage: StoreCoverage = msgspec.field(default_factory=StoreCoverage)
+    doubts: list[HeadlineCaveat] = []
     gaps: list[str] = []
-    confirmation: Confirmation = msgspec.field(default_factory=Confirmation)
+    confirmation: WitnessConfirmation = msgspec.field(default_factory=WitnessConfirmation)
     remarks: list[str] = []
-    timeline: list[Event] = []
-    records: dict[bytes, Stored] = {}
-    marks: list[Mark] = []
+    timeline: list[TimelineEvent] = []
+    records: dict[bytes, StoredRecord] = {}
+    marks: list[LogTimestamp] = []
     epochs: list[Epoch] = []
-    logs: list[Log] = []
+    logs: list[LogSummary] = []
     shows: Literal["rows", "records", "ids"] = "ids"
-    witnesses: list[Witness] = []
+    witnesses: list[WitnessSummary] = []
     unwitnessed: int = 0
-    late: list[Late] = []
+    late: list[LateRecord] = []
     late_count: int = 0
     own_late_count: int = 0
     two_histories: list[str] = []
 
-    def doubt(self, text: str, *parts: Part) -> None:
-        self.doubts.append(Doubt(text, parts))
+    def doubt(self, text: str, *parts: HeadlineQuestion) -> None:
+        self.doubts.append(HeadlineCaveat(text, parts))
 
-    def controls(self, claim: str) -> Iterator[Stored]:
+    def controls(self, claim: str) -> Iterator[StoredRecord]:
         """The observations with a claim among `records`, whoever signed them."""
         return (r for r in self.records.values() if r.header.kind == "observation" and r.body.claim == claim)
 
-    def reasons(self) -> list[Doubt]:
+    def reasons(self) -> list[HeadlineCaveat]:
         """All doubts, with those that late records and the node's own notes raise."""
         late = self.words("doubt.own_late", count=self.own_late_count)
         # The store notes each copy. A signed restore says more, and witnesses show whether a copy was whole.
         is_known = self.witnesses or any(event.what == "restore" for event in self.timeline)
         copied = [] if is_known else self.coverage.restores()
-        return [*self.doubts, *[Doubt(late, ("whole",))][: self.own_late_count], *map(Doubt, copied)]
+        return [
+            *self.doubts,
+            *[HeadlineCaveat(late, ("whole",))][: self.own_late_count],
+            *map(HeadlineCaveat, copied),
+        ]
 
     @property
     def has_losses(self) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.offline import OnProgress
-from comity.attestation.logs.notes import Note, parse_note
+from comity.attestation.logs.notes import SignedNote, parse_note
 from comity.attestation.logs.origins import SignedCheckpoint, signed_checkpoint
 from comity.attestation.logs.tree import subtrees_between
 from comity.attestation.logs.witness import TWO_HISTORIES
@@ -19,10 +19,10 @@ from comity.node.audit.continuity import EarlierReport
 from comity.node.audit.log_files import (
     HEADERS,
     OBSERVATIONS,
-    Earlier,
-    Keys,
-    Mark,
-    Stated,
+    CheckpointKeys,
+    EarlierReportRef,
+    LogManifest,
+    LogTimestamp,
     Subtree,
     bounds,
     key_file_of,
@@ -30,16 +30,16 @@ from comity.node.audit.log_files import (
     lines_of,
     roots_of,
 )
-from comity.node.audit.prunings import Prunings, controls_among
-from comity.node.audit.report_context import Sources
+from comity.node.audit.prunings import PruningTracker, controls_among
+from comity.node.audit.report_context import ReportContext
 from comity.node.audit.row_sources import LOOKED_BACK_S, intent_behind
-from comity.node.audit.statement import Audit
+from comity.node.audit.statement import ReportStatement
 from comity.node.audit.store_gaps import check_own
 from comity.node.audit.timeline import is_of_timeline
-from comity.node.client.audit_client import Checkpointed
-from comity.node.store.history import Stored, heading_of
+from comity.node.client.audit_client import CheckpointResponse
+from comity.node.store.history import StoredRecord, heading_of
 from comity.node.store.period_scan import PeriodScan
-from comity.node.store.scan import Scan
+from comity.node.store.scan import StoreScan
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.kinds import KINDS
@@ -52,12 +52,14 @@ class LogWriter:
         pruned: the time before which records were pruned. A store without a log has only an unsigned note of it.
     """
 
-    def __init__(self, given: Sources, audit: Audit, earlier: EarlierReport | None, told: OnProgress) -> None:
+    def __init__(
+        self, given: ReportContext, audit: ReportStatement, earlier: EarlierReport | None, told: OnProgress
+    ) -> None:
         question, coverage = audit.question, audit.coverage
         self._audit, self._earlier, self._rules_at = audit, earlier, 0
         self._sources, self._question, self._coverage, self._progress = given, question, coverage, told
         store, member, since, before = given.store, given.past.member, question.since, question.before
-        self.scan = scan = (PeriodScan if earlier else Scan)(store, since, before)
+        self.scan = scan = (PeriodScan if earlier else StoreScan)(store, since, before)
         self._certificates = store.governance("node_certificate")
         node, wanted = given.hand.config().node, list[tuple[int, bytes]]()
         keys, begun = {key_id(e.body.key) for e in self._certificates if e.body.node == node}, set[bytes]()
@@ -86,7 +88,7 @@ class LogWriter:
                 scan.note_matter(b"".join(header.subject[:1]), header.at)
         self._places = [place for place, _ in wanted]
         self._records = list(filter(None, (store.find(record) for _, record in sorted(wanted))))
-        self._prunings = Prunings(controls_among(self._records, given.past), audit.words)
+        self._prunings = PruningTracker(controls_among(self._records, given.past), audit.words)
         self.pruned = self._prunings.before if scan.logs else store.pruned_before()
         if scan.is_set_back:
             coverage.add(
@@ -96,15 +98,15 @@ class LogWriter:
         told("checking for gaps in the node's own records", 0, 0)
         check_own(coverage, store, since, self.pruned, scan.numbers)
 
-    def write(self, folder: Path, asked: Checkpointed, *, with_headers: bool) -> None:
+    def write(self, folder: Path, asked: CheckpointResponse, *, with_headers: bool) -> None:
         """Write the folder `log`, and describe it in the statement."""
-        scan, marks, signed_at = self.scan, list[Mark](), set[int]()
+        scan, marks, signed_at = self.scan, list[LogTimestamp](), set[int]()
         witnesses = sorted({key for rows in scan.witnessed.values() for key, _ in rows})
-        self._audit.log = stated = Stated(
+        self._audit.log = stated = LogManifest(
             logs=scan.logs, witnesses=witnesses, fresh=asked["cosigned"], silent=asked["problems"]
         )
         (folder / "log").mkdir()
-        keys = Keys(self._sources.past.member, (*self._certificates, *self._records), witnesses)
+        keys = CheckpointKeys(self._sources.past.member, (*self._certificates, *self._records), witnesses)
         earlier = list(self._earlier_checkpoints(keys))
         heads = list(dict.fromkeys(signed.checkpoint for signed in earlier))
         for origin in scan.logs:
@@ -126,7 +128,7 @@ class LogWriter:
         if self._earlier is not None and isinstance(scan, PeriodScan):
             sizes = (*self._earlier.stated.logs.items(), *((head.origin, head.size) for head in heads))
             signed_at |= {stated.firsts().get(origin, 0) + size for origin, size in sizes}
-            stated.after = Earlier(self._earlier.digest, self._earlier.audit.made)
+            stated.after = EarlierReportRef(self._earlier.digest, self._earlier.audit.made)
             stated.subtrees = {
                 origin: [*self._subtrees(scan, stated, origin, signed_at)] for origin in stated.logs
             }
@@ -140,7 +142,7 @@ class LogWriter:
                     " which can happen after a restore. You can use this report as the starting point for the next one."
                 )
 
-    def _range_of_headers(self, marks: Sequence[Mark], size: int) -> tuple[int, int]:
+    def _range_of_headers(self, marks: Sequence[LogTimestamp], size: int) -> tuple[int, int]:
         """The places that a reader needs, who may trust all witnesses or only the members."""
         period = self._question.since, self._question.before
         begin, end = bounds(marks, *period, size)
@@ -153,13 +155,13 @@ class LogWriter:
                 ends.append(end)
         return min(*firsts, size), max(ends)
 
-    def _earlier_checkpoints(self, keys: Keys) -> Iterator[SignedCheckpoint]:
+    def _earlier_checkpoints(self, keys: CheckpointKeys) -> Iterator[SignedCheckpoint]:
         """Each earlier log's newest checkpoint, and its first with the newest rules, without witnesses' lines."""
         if (earlier := self._earlier) is None:
             return
         for origin, first in earlier.stated.firsts().items():
             heads = [
-                replace(signed, note=Note(signed.note.text, parse_note(note).lines[:2]))
+                replace(signed, note=SignedNote(signed.note.text, parse_note(note).lines[:2]))
                 for note in lines_of(earlier.folder / earlier.stated.file(origin, "notes"))
                 if (signed := signed_checkpoint(note, keys.own)) is not None
             ]
@@ -168,7 +170,7 @@ class LogWriter:
             yield from [signed for signed in heads if signed.checkpoint == heads[-1].checkpoint][:1]
 
     def _subtrees(
-        self, scan: PeriodScan, stated: Stated, origin: str, roots_at: set[int]
+        self, scan: PeriodScan, stated: LogManifest, origin: str, roots_at: set[int]
     ) -> Iterator[Subtree]:
         """The roots that stand for all other leaves than those of the headers and the timeline."""
         first, size, shown = stated.firsts()[origin], stated.logs[origin], range(*stated.headers or (0, 0))
@@ -181,7 +183,7 @@ class LogWriter:
                     if count > 1:
                         yield Subtree(index, count, scan.root_of(first + index, count).hex())
 
-    def _write_leaves(self, folder: Path, stated: Stated) -> None:
+    def _write_leaves(self, folder: Path, stated: LogManifest) -> None:
         shown, known = range(*stated.headers or (0, 0)), {record.id for record in self._records}
         store = self._sources.store
         with (folder / HEADERS).open("wb") as headers, (folder / OBSERVATIONS).open("wb") as bodies:
@@ -199,7 +201,7 @@ class LogWriter:
         for name in {HEADERS, OBSERVATIONS} - self._audit.required_files():
             (folder / name).unlink()
 
-    def _write_ids(self, folder: Path, stated: Stated, shown: range) -> Iterator[tuple[bytes, Any]]:
+    def _write_ids(self, folder: Path, stated: LogManifest, shown: range) -> Iterator[tuple[bytes, Any]]:
         """Write the ids, and yield those that are `shown` with their stored header."""
         for origin in stated.logs:
             with (folder / stated.file(origin, "ids")).open("wb") as ids:
@@ -212,7 +214,7 @@ class LogWriter:
                         if header is None:
                             self._prunings.miss(place, record, self._coverage, is_named=place not in shown)
 
-    def _write_bundles(self, folder: Path, stated: Stated, *, with_names: bool) -> None:
+    def _write_bundles(self, folder: Path, stated: LogManifest, *, with_names: bool) -> None:
         sources, question = self._sources, self._question
         records = [record for record in self._records if record.header.kind != "epoch"]
         if not with_names:
@@ -233,7 +235,7 @@ class LogWriter:
                 self._coverage.add(f"The store is missing the records that authorize {described}.")
 
 
-def _names_nobody(record: Stored, certificates: set[bytes]) -> bool:
+def _names_nobody(record: StoredRecord, certificates: set[bytes]) -> bool:
     """Whether a record of a `logged` kind, with all that it depends on and is about, is without a person's name."""
     if record.header.kind == "misbehaviour":
         return bool(record.body.rule == TWO_HISTORIES)
@@ -245,5 +247,5 @@ def _with_last_cosignatures(newest: bytes, fresh: list[bytes]) -> bytes:
     with suppress(DecodeError):
         note = parse_note(newest)
         lines = (line for copy in map(parse_note, fresh) if copy.text == note.text for line in copy.lines[1:])
-        return Note(note.text, note.lines[:2]).with_lines(*lines, *note.lines).encoded()
+        return SignedNote(note.text, note.lines[:2]).with_lines(*lines, *note.lines).encoded()
     return newest

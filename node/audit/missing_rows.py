@@ -10,12 +10,12 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from comity.node.audit.log_files import OBSERVATIONS, Stated, headers_of, lines_of, scratch_database
-from comity.node.audit.log_verdict import Verdict
+from comity.node.audit.log_files import OBSERVATIONS, LogManifest, headers_of, lines_of, scratch_database
+from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.row_sources import NEED_VERSION, is_about_copies, is_answer
-from comity.node.audit.rows import Row
-from comity.node.audit.statement import Audit
-from comity.node.store.history import Heading, with_body
+from comity.node.audit.rows import ReportRow
+from comity.node.audit.statement import ReportStatement
+from comity.node.store.history import HeaderSummary, with_body
 from comity.protocol.serialization.toml_values import date_of
 
 _TABLES: Final = """
@@ -26,7 +26,9 @@ CREATE INDEX absent_permits ON absent (intent);
 """
 
 
-def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterable[Row], pruned: int) -> int:
+def add_missing_rows(
+    verdict: LogVerdict, folder: Path, audit: ReportStatement, rows: Iterable[ReportRow], pruned: int
+) -> int:
     """Compare the rows of a report without a filter with its headers, from the time `pruned` on.
 
     Returns:
@@ -34,8 +36,8 @@ def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterabl
     """
     bodies = lines_of(folder / OBSERVATIONS)
     with scratch_database(_TABLES) as sets:
-        search = _Search(sets, audit, rows)
-        for _, record, header in headers_of(folder, audit.log or Stated()):
+        search = _MissingRowFinder(sets, audit, rows)
+        for _, record, header in headers_of(folder, audit.log or LogManifest()):
             if header is None or header.member != audit.member:
                 continue
             if header.kind == "intent":
@@ -55,15 +57,15 @@ def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterabl
     return int(unlogged)
 
 
-def _shown_by(row: Row) -> Iterator[str]:
+def _shown_by(row: ReportRow) -> Iterator[str]:
     """The ids in a row. Only the row of a request answers for the decision, answers and versions of that request."""
     yield row.record
     if row.asked_at:
         yield from (f"request {row.record}", row.decision, row.answer, *row.versions, *row.taken_back)
 
 
-class _Search:
-    def __init__(self, sets: sqlite3.Connection, audit: Audit, rows: Iterable[Row]) -> None:
+class _MissingRowFinder:
+    def __init__(self, sets: sqlite3.Connection, audit: ReportStatement, rows: Iterable[ReportRow]) -> None:
         self._run, self._audit, self.without_version = sets.execute, audit, 0
         since, before = date_of(audit.question.since), date_of(audit.question.before)
         for row in rows:
@@ -78,7 +80,7 @@ class _Search:
         if not self._is_shown(name):
             self._run("INSERT OR IGNORE INTO absent VALUES (?, ?, ?, ?)", (name, intent, at, what))
 
-    def look_up(self, record: bytes, header: Heading) -> None:
+    def look_up(self, record: bytes, header: HeaderSummary) -> None:
         kind, subject = header.kind, b"".join(header.subject[:1]).hex()
         if kind == "permit":
             # A permit that the node has narrowed has no row. The narrower permit states the next second.
@@ -95,7 +97,7 @@ class _Search:
         elif header.outcome in ("rolled_back", "quarantined") and self._is_shown(subject):
             self._require(f"{header.outcome} {subject}", words.describe_record(header, record))
 
-    def look_up_observation(self, record: bytes, header: Heading, body: bytes) -> None:
+    def look_up_observation(self, record: bytes, header: HeaderSummary, body: bytes) -> None:
         observation, words = with_body(record, header, (b"", b"", body)), self._audit.words
         described = words.describe_record(header, record)
         if observation is None:

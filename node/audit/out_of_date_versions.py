@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Final
 
 from comity.attestation.evaluation.adverse import OUT_OF_DATE
-from comity.node.audit.rows import Row, is_first_fetch
+from comity.node.audit.rows import ReportRow, is_first_fetch
 from comity.node.audit.wording import Wording
 
 _FINDING: Final = re.compile(rf"\S+ {OUT_OF_DATE} actuation ([0-9a-f]{{16}})")
@@ -16,7 +16,7 @@ _HAD: Final = ("execute", "restrict", "voted", "copied", "deleted")
 """The outcomes of rows whose member may have had the versions that they name."""
 
 
-class OldVersions:
+class OutOfDateVersions:
     """Collects them from rows, so that a stranger gets the same table."""
 
     def __init__(self, words: Wording) -> None:
@@ -25,7 +25,7 @@ class OldVersions:
         self._had = defaultdict[str, set[str]](set)
         self._did = defaultdict[str, set[str]](set)
 
-    def add(self, row: Row) -> None:
+    def add(self, row: ReportRow) -> None:
         for version in (match[1] for entry in row.found_since if (match := _FINDING.match(entry))):
             if row.outcome in _HAD and (row.outcome != "voted" or "refuse" not in " ".join(row.votes)):
                 self._had[version].add(row.member)

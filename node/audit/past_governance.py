@@ -15,7 +15,7 @@ from comity.node.audit.reason_messages import describe_term
 from comity.node.audit.unicode_escapes import without_new_characters
 from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
 from comity.node.client.export_schemas import OUTGOING
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.governance import Credential, Epoch, Policy
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
 from comity.protocol.decision_inputs.editions import Edition
@@ -23,11 +23,11 @@ from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.serialization.identifiers import sha256
 
-Find = Callable[[bytes], Stored | None]
+RecordFinder = Callable[[bytes], StoredRecord | None]
 _SPIFFE = "spiffe://"
 
 
-class PastGovernance:
+class GovernanceHistory:
     """Looks up the epoch, classes and people behind a record of any time.
 
     Attributes:
@@ -38,14 +38,16 @@ class PastGovernance:
         governing: the records of taxonomies and policies, by kind and the digest of their body.
     """
 
-    def __init__(self, find: Find, member: str, now: int, *, names: bool, form: int = NEWEST_FORM) -> None:
+    def __init__(
+        self, find: RecordFinder, member: str, now: int, *, names: bool, form: int = NEWEST_FORM
+    ) -> None:
         self.form = form
         self.find, self.member, self.now, self.names = find, member, now, names
         self.epochs: dict[bytes, Epoch] = {}
-        self.governing: dict[tuple[str, bytes], Stored] = {}
+        self.governing: dict[tuple[str, bytes], StoredRecord] = {}
         self._numbers: dict[bytes, int] = {}
-        self._chain: list[Stored] = []
-        self._commits: dict[bytes, Stored] = {}
+        self._chain: list[StoredRecord] = []
+        self._commits: dict[bytes, StoredRecord] = {}
         self._states: tuple[EpochState, ...] = ()
         self._rules: dict[tuple[bytes, str], tuple[set[str], dict[str, set[str]]]] = {}
         self._sentences: dict[tuple[object, ...], str] = {}
@@ -55,7 +57,7 @@ class PastGovernance:
         """The frozen wording of the report's format."""
         return load_wording(self.form)
 
-    def learn(self, epochs: Iterable[Stored], records: Iterable[Stored]) -> None:
+    def learn(self, epochs: Iterable[StoredRecord], records: Iterable[StoredRecord]) -> None:
         """Take the chain of epochs, and the taxonomies, policies and commits among some records."""
         self._chain, self._states = list(epochs), ()
         self.epochs = {epoch.id: epoch.body for epoch in self._chain}
@@ -95,7 +97,7 @@ class PastGovernance:
         )
         return is_held and any(policy.recognises for policy in self._policies(epoch))
 
-    def newest_rules(self) -> list[Stored]:
+    def newest_rules(self) -> list[StoredRecord]:
         """The taxonomy of the newest epoch, and then its policies. Empty if one of them is not held."""
         wanted = self.epochs[self._chain[-1].id].governing()
         held = [self.governing[key] for key in wanted if key in self.governing]
@@ -129,7 +131,7 @@ class PastGovernance:
 
     def holder(self, credential: bytes) -> tuple[str, str, tuple[str, ...]]:
         """The holder of a credential, its kind, and those who delegated to it."""
-        links: list[Stored] = []
+        links: list[StoredRecord] = []
         link = self.find(credential)
         while link is not None and isinstance(link.body, Credential) and len(links) <= CHAIN_MAX:
             links.append(link)
@@ -138,19 +140,19 @@ class PastGovernance:
             return self.words("name.holder", id=credential.hex()[:8]), "", ()
         return self._name(links[0]), links[0].body.subject_kind, tuple(map(self._name, links[1:]))
 
-    def approver(self, word: Stored) -> str:
+    def approver(self, word: StoredRecord) -> str:
         """The person who signed a record, with their classes; empty if they may not approve."""
         link = self.find(word.authority) if word.authority is not None else None
         if link is None or not isinstance(link.body, Credential) or "approve" not in link.body.actions:
             return ""
         return f"{self._name(link)} ({', '.join(link.body.classes)})"
 
-    def signer(self, word: Stored) -> str:
+    def signer(self, word: StoredRecord) -> str:
         """The holder of the credential under which a record was signed, or else its organization."""
         link = self.find(word.authority) if word.authority is not None else None
         return self._name(link) if link is not None and isinstance(link.body, Credential) else word.member
 
-    def void_from(self, word: Stored) -> int | None:
+    def void_from(self, word: StoredRecord) -> int | None:
         """The number of the epoch from which the key behind a person's credential is dropped; None if it is not."""
         root = word
         for _ in range(CHAIN_MAX + 1):
@@ -165,7 +167,7 @@ class PastGovernance:
             void = number
         return void
 
-    def _name(self, credential: Stored) -> str:
+    def _name(self, credential: StoredRecord) -> str:
         if self.names or credential.body.subject_kind != "person":
             return str(credential.body.subject).removeprefix(_SPIFFE)
         return self.words("name.person", id=credential.id.hex()[:8], member=credential.header.member)

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.store_gaps import Coverage
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.store_gaps import StoreCoverage
 from comity.node.audit.timeline import is_control
 from comity.node.audit.wording import Wording
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.control_changes import number_in
 
 
-def controls_among(records: Iterable[Stored], past: PastGovernance) -> list[Stored]:
+def controls_among(records: Iterable[StoredRecord], past: GovernanceHistory) -> list[StoredRecord]:
     return [record for record in records if is_control(record, past)]
 
 
-class Prunings:
+class PruningTracker:
     """The records that signed prunings may have removed.
 
     Attributes:
@@ -25,7 +25,7 @@ class Prunings:
             them could be removed in the place of a pruned record.
     """
 
-    def __init__(self, controls: Sequence[Stored], words: Wording) -> None:
+    def __init__(self, controls: Sequence[StoredRecord], words: Wording) -> None:
         self._words = words
         prunings = [control.body.parameters for control in controls if control.body.claim == "pruned"]
         upgrades = (number_in(control.body.parameters, "pruned") for control in controls)
@@ -35,7 +35,7 @@ class Prunings:
         self.lacking = words("finding.controls_missing", count=gone) if gone else ""
         self._left = sorted([number_in(p, "position"), number_in(p, "records")] for p in prunings)
 
-    def miss(self, place: int, record: bytes, coverage: Coverage, *, is_named: bool = True) -> bool:
+    def miss(self, place: int, record: bytes, coverage: StoreCoverage, *, is_named: bool = True) -> bool:
         """Count a missing record, in the order of the log. Returns whether a pruning covers it.
 
         Args:

@@ -9,21 +9,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.offline import OnProgress
-from comity.node.audit.bundling import Bundler
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.signed_folder import ROOTS, Statement, sign
-from comity.node.audit.store_gaps import Coverage, add_uncovered, check_votes
+from comity.node.audit.bundling import ReportBundleBuilder
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.signed_folder import ROOTS, FolderStatement, sign
+from comity.node.audit.store_gaps import StoreCoverage, add_uncovered, check_votes
 from comity.node.client import NodeError
-from comity.node.client.audit_client import AuditClient, Checkpointed, VotesChecked
+from comity.node.client.audit_client import AuditClient, CheckpointResponse, VoteComparisonResponse
 from comity.node.coalition.epoch_signing import certificate_for
 from comity.node.node_dir.keystore import load_seed, salt_key_of
 from comity.node.node_dir.node_directory import NODE_KEY
 from comity.node.node_dir.restore_history import undone
-from comity.node.signing.context import Hand, now
-from comity.node.store.history import History, history
+from comity.node.signing.context import SigningContext, now
+from comity.node.store.history import HistoryReader, history
 from comity.protocol.errors import ConfigError
 
 LAG_MAX_S: Final = 30
@@ -33,11 +33,11 @@ _VOTES_ARRIVE_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Sources:
-    hand: Hand
-    store: History
-    past: PastGovernance
-    bundler: Bundler
+class ReportContext:
+    hand: SigningContext
+    store: HistoryReader
+    past: GovernanceHistory
+    bundler: ReportBundleBuilder
     node: AuditClient
 
     def heading(self) -> dict[str, Any]:
@@ -45,7 +45,9 @@ class Sources:
         name = next(reversed(self.past.epochs.values())).coalition_name
         return {"member": self.past.member, "coalition": name, "made": self.past.now}
 
-    def cover(self, coverage: Coverage, since: int, before: int, pruned: int, progress: OnProgress) -> None:
+    def cover(
+        self, coverage: StoreCoverage, since: int, before: int, pruned: int, progress: OnProgress
+    ) -> None:
         """Ask the other members for missing records since the time `pruned`. Call this before anything is fetched."""
         own = self.past.member
         epochs = list(self.past.epochs.values())
@@ -60,7 +62,7 @@ class Sources:
         for member in sorted(set[str]().union(*members[max(first, joined) :]) - members[-1] - {own}):
             coverage.unasked[member] = "this member has left the coalition"
 
-        def ask(member: str, since: int, before: int, place: str) -> VotesChecked:
+        def ask(member: str, since: int, before: int, place: str) -> VoteComparisonResponse:
             progress(f"requesting votes from {member}", 0, 0)
             try:
                 return self.node.votes_checked(member, since, before, place)
@@ -74,7 +76,7 @@ class Sources:
 
         check_votes(coverage, sorted(members[-1] - {own}), ask, since, before)
 
-    def sign(self, folder: Path, statement: Statement) -> None:
+    def sign(self, folder: Path, statement: FolderStatement) -> None:
         """Add the roots to a folder, and sign it with the node's key.
 
         Raises:
@@ -91,7 +93,9 @@ class Sources:
                 " Start the node once, and then try again."
             )
         (folder / ROOTS).write_bytes(home.roots.read_bytes())
-        author = Author(config.member, signer, salt_key_of(seed), certificate.id, self.store.coalition)
+        author = SigningIdentity(
+            config.member, signer, salt_key_of(seed), certificate.id, self.store.coalition
+        )
         sign(folder, statement, author, self.store, self.bundler)
 
 
@@ -100,7 +104,7 @@ def begun_at() -> int:
     return now()
 
 
-def checkpoint(hand: Hand) -> Checkpointed:
+def checkpoint(hand: SigningContext) -> CheckpointResponse:
     """Have a running node sign its log, and ask its witnesses."""
     try:
         return AuditClient(hand.reader()).checkpoint()
@@ -113,7 +117,7 @@ def checkpoint(hand: Hand) -> Checkpointed:
         return {"cosigned": [], "problems": dict.fromkeys(named, "the operator's node is not running")}
 
 
-def cosigned_until(hand: Hand, before: int) -> Checkpointed:
+def cosigned_until(hand: SigningContext, before: int) -> CheckpointResponse:
     """As `checkpoint`, and again when a period has ended by the clocks of the witnesses. Only that confirms its end."""
     if now() == before - 1 and hand.home.socket.exists():
         # A running node can still add to the period's last second.
@@ -131,7 +135,7 @@ def cosigned_until(hand: Hand, before: int) -> Checkpointed:
 
 
 @contextmanager
-def sources(hand: Hand, *, names: bool) -> Generator[Sources, None, None]:
+def sources(hand: SigningContext, *, names: bool) -> Generator[ReportContext, None, None]:
     """Open a home. Its node may run or not.
 
     Raises:
@@ -145,5 +149,5 @@ def sources(hand: Hand, *, names: bool) -> Generator[Sources, None, None]:
             node.fetch([record_id.hex() for record_id in ids])
 
     with history(hand.home.store_at(config.store), coalition) as store:
-        past = PastGovernance(store.find, config.member, now(), names=names)
-        yield Sources(hand, store, past, Bundler(store, past, fetch), node)
+        past = GovernanceHistory(store.find, config.member, now(), names=names)
+        yield ReportContext(hand, store, past, ReportBundleBuilder(store, past, fetch), node)

@@ -19,7 +19,7 @@ import msgspec
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit import row_sources
-from comity.node.audit.adverse_records import Findings
+from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.bundling import RecordsById
 from comity.node.audit.completeness import derive_verdict
 from comity.node.audit.file_encoding import (
@@ -34,16 +34,16 @@ from comity.node.audit.file_encoding import (
 )
 from comity.node.audit.html_report import page_of
 from comity.node.audit.legacy import rows_v1
-from comity.node.audit.log_files import Stated
-from comity.node.audit.log_verdict import Verdict
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.row_counts import Tally
-from comity.node.audit.rows import Row, in_words
-from comity.node.audit.rows_from_records import Matter
+from comity.node.audit.log_files import LogManifest
+from comity.node.audit.log_verdict import LogVerdict
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.row_counts import RowTally
+from comity.node.audit.rows import ReportRow, in_words
+from comity.node.audit.rows_from_records import RowSource
 from comity.node.audit.signed_folder import PROOF, ROOTS, STATEMENT, VerifiedBundle, verified_bundle, wrong
-from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
+from comity.node.audit.statement import CSV, LINES, PAGE, ReportStatement, audit_in
 from comity.node.audit.store_gaps import NAMED_MAX
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
 from comity.protocol.errors import VerificationError
 from comity.protocol.serialization.identifiers import sha256
@@ -53,7 +53,7 @@ _QUOTED_MAX: Final = 80
 
 
 @dataclass(slots=True)
-class CheckedReport:
+class ReportCheckResult:
     """The result of the check of a folder.
 
     Attributes:
@@ -66,9 +66,9 @@ class CheckedReport:
         left_out: in words, the first rows that follow from the bundles, and that a report of the first form hides.
     """
 
-    audit: Audit
+    audit: ReportStatement
     proof: VerifiedBundle
-    verdict: Verdict | None = None
+    verdict: LogVerdict | None = None
     totals: Counter[str] = field(default_factory=Counter[str])
     difference: str = ""
     gap: tuple[int, int] | None = None
@@ -89,7 +89,7 @@ class CheckedReport:
         return sum(self.audit.totals.values()) - self.totals.total()
 
 
-def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
+def check(folder: Path, roots: Roots, told: OnProgress) -> ReportCheckResult:
     """Check the rows of a folder against its bundles, and its other files against the rows.
 
     The caller has verified the statement, and so the digests of the files.
@@ -99,7 +99,7 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
     """
     audit = audit_in(folder)
     verdict = derive_verdict(folder, audit, roots, rows_in(folder), told) if audit.log else None
-    checking, tally = _RowChecker(folder, roots, audit, verdict), Tally(audit.question, audit.v)
+    checking, tally = _RowChecker(folder, roots, audit, verdict), RowTally(audit.question, audit.v)
     sheet, lines = hashlib.sha256(sheet_head(audit)), hashlib.sha256()
     total, seen = sum(audit.totals.values()), set[int]()
     for _, same in groupby(rows_in(folder), key=lambda row: row.record):
@@ -136,7 +136,7 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
     return checking.result
 
 
-def _check_page(folder: Path, checked: CheckedReport, tally: Tally, verdict: Verdict) -> None:
+def _check_page(folder: Path, checked: ReportCheckResult, tally: RowTally, verdict: LogVerdict) -> None:
     audit, epochs = checked.audit, [epoch.body for epoch in checked.proof.epochs]
     derived = {
         "coalition": epochs[-1].coalition_name,
@@ -173,23 +173,25 @@ def _difference(path: Path, derived: Iterable[bytes]) -> str:
 class _RowChecker:
     """Compares rows with the records of their bundles. It holds the bundles of one number at a time."""
 
-    def __init__(self, folder: Path, roots: Roots, audit: Audit, verdict: Verdict | None) -> None:
+    def __init__(
+        self, folder: Path, roots: Roots, audit: ReportStatement, verdict: LogVerdict | None
+    ) -> None:
         # A row's bundle could leave out a revocation that the log has.
         timeline = verdict.records.values() if verdict and audit.is_derived else ()
         self._taken_back = [record for record in timeline if record.header.kind in TAKING_BACK]
         self._folder, self._roots = folder, roots
-        self.result = CheckedReport(audit, verified_bundle(folder, PROOF, roots), verdict)
+        self.result = ReportCheckResult(audit, verified_bundle(folder, PROOF, roots), verdict)
         self.derived_files: set[str] = set()
         self._files: Mapping[str, str] = audit.files
-        self._name, self._held, self._targets = "", RecordsById(), list[Stored]()
+        self._name, self._held, self._targets = "", RecordsById(), list[StoredRecord]()
         self._about = self._against = row_sources.by_subject(())
-        self._past = PastGovernance(
+        self._past = GovernanceHistory(
             self._held.get, audit.member, audit.made, names=audit.question.names, form=audit.v
         )
-        self._findings = Findings(self._past, self._against)
+        self._findings = AdverseRecordFinder(self._past, self._against)
         self.result.notes |= dict.fromkeys([rows_v1.NOTE] if audit.v == 1 else [])
 
-    def compare(self, rows: list[Row]) -> None:
+    def compare(self, rows: list[ReportRow]) -> None:
         """Require that the rows of one matter follow from their bundle, or say that they have none."""
         bundle, record = rows[0].bundle, rows[0].record
         if not bundle:
@@ -207,7 +209,7 @@ class _RowChecker:
         if audit.v == 1:
             self._match_rows(rows, rows_v1.rows_of(matter, self._past, self._findings))
         left = today if audit.v == 1 else self._match_rows(rows, today)
-        of_asset: dict[str, list[Row]] = {}
+        of_asset: dict[str, list[ReportRow]] = {}
         for row in rows:
             of_asset.setdefault(row.asset, []).append(row)
         is_whole = audit.log is not None and not audit.question.conditions()
@@ -221,7 +223,7 @@ class _RowChecker:
 
     def require_no_other_files(self) -> None:
         """Refuse a signed file that nothing has checked, such as a second page."""
-        audit, stated = self.result.audit, self.result.audit.log or Stated()
+        audit, stated = self.result.audit, self.result.audit.log or LogManifest()
         for path in sorted(self._files):
             is_unread = path not in self.derived_files
             if is_unread and (number := re.match(r"bundles/(\d+)", path)):
@@ -233,9 +235,9 @@ class _RowChecker:
             if not (is_policy and self.result.unproved):
                 raise wrong(f"{STATEMENT} lists {path}, which cannot be derived from the signed records")
 
-    def _match_rows(self, rows: list[Row], derived: list[Row]) -> list[Row]:
+    def _match_rows(self, rows: list[ReportRow], derived: list[ReportRow]) -> list[ReportRow]:
         """Find each row among those that follow from the records. Returns the others."""
-        expected: dict[tuple[str, str, str], list[Row]] = {}
+        expected: dict[tuple[str, str, str], list[ReportRow]] = {}
         for expected_row in derived:
             expected.setdefault(row_key(expected_row), []).append(expected_row)
         for row in rows:
@@ -259,7 +261,7 @@ class _RowChecker:
             self.result.totals[row.outcome] += 1
         return [row for left in expected.values() for row in left]
 
-    def _matter(self, row: Row) -> Matter:
+    def _matter(self, row: ReportRow) -> RowSource:
         root = self._held.get(row_sources.id_of(row.record))
         if root is not None and root.header.kind == "intent":
             return row_sources.request(root, self._about, self._against, self._held.get)
@@ -272,7 +274,7 @@ class _RowChecker:
         return row_sources.copy(root, version, self._against, self._held.get)
 
     def _open(self, name: str) -> None:
-        self._name, self._targets, result = name, list[Stored](), self.result
+        self._name, self._targets, result = name, list[StoredRecord](), self.result
         self._held.clear()
         for path in filter(
             re.compile(rf"bundles/{re.escape(name)}(-[0-9]+)?\.bundle").fullmatch, self._files
@@ -298,9 +300,11 @@ class _RowChecker:
         self._against = row_sources.by_subject(
             {record.id: record for record in (*adverse, *self._taken_back)}.values()
         )
-        self._findings = Findings(self._past, self._against)
+        self._findings = AdverseRecordFinder(self._past, self._against)
 
 
-def _differences(row: Row, expected: Row) -> list[str]:
+def _differences(row: ReportRow, expected: ReportRow) -> list[str]:
     pairs: Any = zip(msgspec.structs.astuple(row), msgspec.structs.astuple(expected), strict=True)
-    return [name for name, (one, other) in zip(Row.__struct_fields__, pairs, strict=True) if one != other]
+    return [
+        name for name, (one, other) in zip(ReportRow.__struct_fields__, pairs, strict=True) if one != other
+    ]

@@ -5,16 +5,16 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.rows import Row, shortened
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.rows import ReportRow, shortened
 from comity.node.audit.wording import Wording
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.engine_media_types import AS_VIEW, enforced, enforcement_of
-from comity.protocol.bodies.execution import Actuation, Content
+from comity.protocol.bodies.execution import Content, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
     PLAIN,
-    ClassedColumns,
+    ClassifiedColumns,
     exempting_key,
     keys_of,
 )
@@ -35,7 +35,9 @@ def describe_enforcement(content: Content, words: Wording) -> str:
     )
 
 
-def add_columns(row: Row, past: PastGovernance, epoch: bytes, versions: Sequence[Stored]) -> list[str]:
+def add_columns(
+    row: ReportRow, past: GovernanceHistory, epoch: bytes, versions: Sequence[StoredRecord]
+) -> list[str]:
     """Set `columns_withheld` and `classes_left` of a decision's row by its versions. Returns the sentences."""
     words = past.words
     sentences = list(_set_withheld(row, [version.body for version in versions], words))
@@ -53,7 +55,7 @@ def add_columns(row: Row, past: PastGovernance, epoch: bytes, versions: Sequence
     return [*sentences, words("row.export_personal")] if PERSONAL in row.classes_left else sentences
 
 
-def _set_withheld(row: Row, versions: Sequence[Actuation], words: Wording) -> Iterator[str]:
+def _set_withheld(row: ReportRow, versions: Sequence[MaterializationRecord], words: Wording) -> Iterator[str]:
     """A row has the columns of its permit, unless the record of each version says which ones its table had."""
     by_permit = row.columns_withheld
     counts = [enforced(version, [])[1].get("columns_unnamed") for version in versions]
@@ -71,7 +73,7 @@ def _set_withheld(row: Row, versions: Sequence[Actuation], words: Wording) -> It
         yield words("row.permit_columns", columns=shortened(by_permit, words))
 
 
-def classes_of_table(past: PastGovernance, epoch: bytes, version: Stored) -> set[str]:
+def classes_of_table(past: GovernanceHistory, epoch: bytes, version: StoredRecord) -> set[str]:
     """The classes of a version and of the columns that it has. If its record names no columns, it may have any."""
     asset, columns, state = version.body.asset, version.body.content.columns, version.header.governance
     classes = past.classes(epoch, asset, columns) - {PLAIN}
@@ -81,7 +83,7 @@ def classes_of_table(past: PastGovernance, epoch: bytes, version: Stored) -> set
     return classes.union(state.data_classes, (entry.column_class for entry in entries))
 
 
-def _has_column(entry: ClassedColumns, asset: str, columns: Sequence[str]) -> bool:
+def _has_column(entry: ClassifiedColumns, asset: str, columns: Sequence[str]) -> bool:
     if not columns or entry.every:
         return True
     if entry.listing is not None and entry.origin != asset:

@@ -6,22 +6,25 @@ from collections import Counter
 from typing import Final
 
 from comity.node.audit.csv_escaping import cell_of
-from comity.node.audit.out_of_date_versions import OldVersions
-from comity.node.audit.row_filter import Question
-from comity.node.audit.rows import OUTCOMES, WITH_RETURNED, Row
-from comity.node.audit.templates import Demand, templates
+from comity.node.audit.out_of_date_versions import OutOfDateVersions
+from comity.node.audit.row_filter import ReportQuery
+from comity.node.audit.rows import OUTCOMES, WITH_RETURNED, ReportRow
+from comity.node.audit.templates import Requirement, templates
 from comity.node.audit.wording import load_wording
 from comity.protocol.serialization.toml_values import date_of
 
 SHOWN_MAX: Final = 1_000
 _USUAL: Final = ("execute", "voted")
-TOTALS: Final = (Demand("", "", by=("purpose",)), Demand("", "", by=("member", "requester", "orchestrator")))
+TOTALS: Final = (
+    Requirement("", "", by=("purpose",)),
+    Requirement("", "", by=("member", "requester", "orchestrator")),
+)
 
 
-class Tally:
+class RowTally:
     """Counts rows, and keeps those that the page shows."""
 
-    def __init__(self, question: Question, form: int) -> None:
+    def __init__(self, question: ReportQuery, form: int) -> None:
         self._is_by_table, self.words = form >= WITH_RETURNED, load_wording(form)
         self.template = templates(form).get(question.template)
         demands = (*TOTALS, *(self.template.demands if self.template is not None else ()))
@@ -32,10 +35,10 @@ class Tally:
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = self.outside = 0
         self._question, self._period = question, (date_of(question.since), date_of(question.before))
-        self.old = OldVersions(self.words)
-        self._kept: dict[bool, list[Row]] = {True: [], False: []}
+        self.old = OutOfDateVersions(self.words)
+        self._kept: dict[bool, list[ReportRow]] = {True: [], False: []}
 
-    def add(self, row: Row) -> None:
+    def add(self, row: ReportRow) -> None:
         self.rows += 1
         self.unproved += not row.bundle
         is_in_period = self._period[0] <= row.at < self._period[1]
@@ -56,7 +59,7 @@ class Tally:
         if len(kept) < SHOWN_MAX:
             kept.append(row)
 
-    def _value(self, row: Row, name: str) -> str:
+    def _value(self, row: ReportRow, name: str) -> str:
         if name == "recipient" and row.classes_left:
             return row.recipient or self.words("page.not_recorded")
         if name == "columns_withheld" and self._is_by_table:
@@ -72,6 +75,6 @@ class Tally:
             counts[outcome] += count
         return {outcome: counts[outcome] for outcome in OUTCOMES if counts[outcome]}
 
-    def shown(self) -> list[Row]:
+    def shown(self) -> list[ReportRow]:
         """The rows of the page. If there are too many, plain permits are left out first."""
         return sorted([*self._kept[False], *self._kept[True]][:SHOWN_MAX], key=lambda row: row.at)

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 import msgspec
 
 from comity.attestation.policy.releases import EVERYBODY, class_within
-from comity.node.audit.rows import Row
+from comity.node.audit.rows import ReportRow
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.serialization.identifiers import Timestamp, pattern_matches
 from comity.protocol.serialization.name_escaping import asset_spelled
 
 
-class Question(msgspec.Struct, frozen=True, kw_only=True):
+class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
     """A period from `since` to before `before`, and conditions. A row meets a condition by one of its values.
 
     Attributes:
@@ -33,7 +33,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     template: str = ""
     names: bool = False
 
-    def has(self, row: Row) -> bool:
+    def has(self, row: ReportRow) -> bool:
         """Whether a row meets all conditions."""
         asking = (row.requester, *row.on_behalf_of)
         others = (*row.approved_by, *row.declined_by, *row.authors, *row.reviewers, *row.looked_by)
@@ -47,11 +47,11 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
             and (not self.partners or self._has_partner(row))
         )
 
-    def _has_outcome(self, row: Row) -> bool:
+    def _has_outcome(self, row: ReportRow) -> bool:
         # A request can be declined by one person, and then be permitted or refused.
         return row.outcome in self.outcomes or ("declined" in self.outcomes and bool(row.declined_by))
 
-    def _has_class(self, row: Row) -> bool:
+    def _has_class(self, row: ReportRow) -> bool:
         # Nothing shows that data without any known class have not this one.
         held = (*row.classes, *row.input_classes)
         is_unknown = not held and row.epoch is None
@@ -61,7 +61,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         asset = asset_spelled(written)
         return any(pattern_matches(pattern, source_of(asset) or asset) for pattern in self.assets)
 
-    def _has_partner(self, row: Row) -> bool:
+    def _has_partner(self, row: ReportRow) -> bool:
         return not {row.member, row.recipient, *row.owners}.isdisjoint((*self.partners, EVERYBODY))
 
     def conditions(self) -> list[tuple[str, str]]:

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.state_machines.deletions import DELETED
 from comity.attestation.state_machines.releases import COPY_WAITS, RELEASED_TO, approvals_named, subject_of
-from comity.node.audit.adverse_records import ADVERSE, RecordsAbout
-from comity.node.audit.past_governance import Find
-from comity.node.audit.rows_from_records import ABOUT_COPIES, Matter, named_by
+from comity.node.audit.adverse_records import ADVERSE, RelatedRecordLookup
+from comity.node.audit.past_governance import RecordFinder
+from comity.node.audit.rows_from_records import ABOUT_COPIES, RowSource, named_by
 from comity.node.client.result_preview_schemas import LOOKED
-from comity.node.store.history import Heading, History, Stored
-from comity.protocol.bodies.execution import Actuation, Ask
+from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord
+from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.limits import ASK_AGE_S_MAX
 
@@ -25,28 +25,35 @@ NEED_VERSION = (LOOKED, COPY_WAITS, DELETED)
 _EVENTS = ("vote", "permit", "refusal", "observation", "actuation")
 
 
-def by_subject(records: Iterable[Stored]) -> RecordsAbout:
+def by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
     """Return a function that finds those of some records whose header names a subject."""
-    index: dict[bytes, list[Stored]] = {}
+    index: dict[bytes, list[StoredRecord]] = {}
     for record in records:
         for subject in record.header.subject:
             index.setdefault(subject, []).append(record)
     return lambda subject: index.get(subject, ())
 
 
-def adverse(store: History) -> RecordsAbout:
+def adverse(store: HistoryReader) -> RelatedRecordLookup:
     """Return a function that finds the adverse records about a subject, of any time."""
     return by_subject(
         record for record in store.governance(*ADVERSE) if record.kind.is_adverse(record.header.outcome)
     )
 
 
-def request(intent: Stored, about: RecordsAbout, against: RecordsAbout, find: Find) -> Matter:
+def request(
+    intent: StoredRecord, about: RelatedRecordLookup, against: RelatedRecordLookup, find: RecordFinder
+) -> RowSource:
     """The matter of an intent. Only its own organization decides on it, and records its results.
 
     It has each member's newest vote, unless a decision is as new. `against` finds only adverse records.
     """
-    member, needed, votes, decided = intent.header.member, list[Stored](), list[Stored](), list[int]()
+    member, needed, votes, decided = (
+        intent.header.member,
+        list[StoredRecord](),
+        list[StoredRecord](),
+        list[int](),
+    )
     for record in about(intent.id):
         kind, body = record.header.kind, record.body
         if kind == "vote" and body.intent == intent.id:
@@ -66,30 +73,32 @@ def request(intent: Stored, about: RecordsAbout, against: RecordsAbout, find: Fi
     newest = {v.header.member: v for v in sorted(votes, key=lambda vote: (vote.body.t, vote.id))}
     if newest or not decided:
         needed += (*newest.values(), *_revocations(intent, against))
-    return Matter(intent, needed)
+    return RowSource(intent, needed)
 
 
-def is_answer(observation: Stored) -> bool:
+def is_answer(observation: StoredRecord) -> bool:
     return observation.body.claim in ("approval", DECLINED) and not observation.kind.is_adverse(
         observation.header.outcome
     )
 
 
-def _was_asked(vote: Stored, intent: Stored, find: Find) -> bool:
+def _was_asked(vote: StoredRecord, intent: StoredRecord, find: RecordFinder) -> bool:
     """Whether a vote answers an ask. Otherwise any member could make a decided request look open."""
     ask = find(vote.body.ask)
-    if ask is None or not isinstance(ask.body, Ask):
+    if ask is None or not isinstance(ask.body, VoteRequest):
         return False
     return (ask.header.member, ask.body.intent, ask.body.t) == (intent.header.member, intent.id, vote.body.t)
 
 
-def _revocations(record: Stored, against: RecordsAbout) -> list[Stored]:
+def _revocations(record: StoredRecord, against: RelatedRecordLookup) -> list[StoredRecord]:
     return [objection for objection in against(record.id) if objection.header.kind == "revocation"]
 
 
-def copy(observation: Stored, version: Stored | None, against: RecordsAbout, find: Find) -> Matter:
+def copy(
+    observation: StoredRecord, version: StoredRecord | None, against: RelatedRecordLookup, find: RecordFinder
+) -> RowSource:
     """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
-    about: list[Stored] = []
+    about: list[StoredRecord] = []
     if version is not None and _is_version(version):
         fits = named_by(observation) in (version.id, subject_of(version.body.asset))
         about = [version] if fits else []
@@ -97,7 +106,7 @@ def copy(observation: Stored, version: Stored | None, against: RecordsAbout, fin
     wanted = (RELEASED_TO, "approved", observation.header.subject)
     statements = (record for record in named if record and is_about_copies(record))
     about += (r for r in statements if (r.body.claim, r.header.outcome, r.header.subject) == wanted)
-    return Matter(observation, [*about, *_revocations(observation, against)])
+    return RowSource(observation, [*about, *_revocations(observation, against)])
 
 
 def id_of(text: str) -> bytes:
@@ -107,14 +116,14 @@ def id_of(text: str) -> bytes:
         return b""
 
 
-def is_about_copies(record: Stored) -> bool:
+def is_about_copies(record: StoredRecord) -> bool:
     is_claimed = (
         record.header.kind == "observation" and (record.body.claim, record.header.outcome) in ABOUT_COPIES
     )
     return is_claimed and bool(record.header.subject)
 
 
-def can_know(observation: Stored, version: Stored | None, find: Find) -> bool:
+def can_know(observation: StoredRecord, version: StoredRecord | None, find: RecordFinder) -> bool:
     """A look or another claim in `NEED_VERSION` counts only from the version's writer. Anybody could sign it."""
     if observation.body.claim not in NEED_VERSION:
         return True
@@ -127,13 +136,13 @@ def can_know(observation: Stored, version: Stored | None, find: Find) -> bool:
     return is_own and is_by_person == (observation.body.claim == LOOKED)
 
 
-def _is_version(record: Stored) -> bool:
-    return record.header.outcome == "promoted" and isinstance(record.body, Actuation)
+def _is_version(record: StoredRecord) -> bool:
+    return record.header.outcome == "promoted" and isinstance(record.body, MaterializationRecord)
 
 
 def matters(
-    store: History, noted: Iterable[Stored], against: RecordsAbout, since: int, before: int
-) -> Iterator[Matter]:
+    store: HistoryReader, noted: Iterable[StoredRecord], against: RelatedRecordLookup, since: int, before: int
+) -> Iterator[RowSource]:
     """The requests that were made, voted on, answered or worked on in a period, and its copies, among some records."""
     newest = {subject_of(asset): version for asset, version in store.newest_versions().items()}
     for root in noted:
@@ -153,7 +162,7 @@ def matters(
                 yield matter
 
 
-def intent_behind(store: History, header: Heading) -> Stored | None:
+def intent_behind(store: HistoryReader, header: HeaderSummary) -> StoredRecord | None:
     """The intent that a vote, a decision, an answer, a version or a rollback is about."""
     if len(store.read) > READ_MAX:
         store.read.clear()
@@ -164,13 +173,13 @@ def intent_behind(store: History, header: Heading) -> Stored | None:
     return None
 
 
-def _times(matter: Matter, store: History) -> Iterator[int]:
+def _times(matter: RowSource, store: HistoryReader) -> Iterator[int]:
     """The times at which something happened to a request, with those of all votes."""
     votes = (record for record in store.about(matter.root.id) if record.header.kind == "vote")
     return (record.header.at for record in (*matter.about, *votes) if record.header.kind in _EVENTS)
 
 
-def _version_at(find: Find, newest: bytes, observation: Stored) -> Stored | None:
+def _version_at(find: RecordFinder, newest: bytes, observation: StoredRecord) -> StoredRecord | None:
     """The version that was the newest when somebody agreed to copies, or else the first one that is held."""
     version = find(newest)
     if version is None or not _is_version(version):

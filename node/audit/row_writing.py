@@ -9,8 +9,8 @@ from typing import BinaryIO
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit import row_sources
-from comity.node.audit.adverse_records import Findings
-from comity.node.audit.bundling import Bundler
+from comity.node.audit.adverse_records import AdverseRecordFinder
+from comity.node.audit.bundling import ReportBundleBuilder
 from comity.node.audit.completeness import derive_verdict
 from comity.node.audit.file_encoding import (
     RULE_KINDS,
@@ -24,34 +24,39 @@ from comity.node.audit.file_encoding import (
     sheet_line,
 )
 from comity.node.audit.html_report import page_of
-from comity.node.audit.log_verdict import Verdict
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.row_counts import Tally
-from comity.node.audit.rows import Row
-from comity.node.audit.rows_from_records import Matter
-from comity.node.audit.statement import CSV, LINES, PAGE, Audit
-from comity.node.store.history import History, Stored
+from comity.node.audit.log_verdict import LogVerdict
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.row_counts import RowTally
+from comity.node.audit.rows import ReportRow
+from comity.node.audit.rows_from_records import RowSource
+from comity.node.audit.statement import CSV, LINES, PAGE, ReportStatement
+from comity.node.store.history import HistoryReader, StoredRecord
 from comity.protocol.limits import BUNDLE_TARGETS_MAX
 from comity.protocol.serialization.name_escaping import asset_spelled
 
 
-class Writer:
+class ReportWriter:
     """Writes the files of a report into a folder."""
 
     def __init__(
-        self, folder: Path, audit: Audit, store: History, past: PastGovernance, bundler: Bundler
+        self,
+        folder: Path,
+        audit: ReportStatement,
+        store: HistoryReader,
+        past: GovernanceHistory,
+        bundler: ReportBundleBuilder,
     ) -> None:
         self.folder, self.audit, self.store, self.past, self.bundler = folder, audit, store, past, bundler
         past.form = audit.v
-        self.tally = Tally(audit.question, audit.v)
-        self._batch: list[tuple[Matter, list[Row], list[bytes]]] = []
+        self.tally = RowTally(audit.question, audit.v)
+        self._batch: list[tuple[RowSource, list[ReportRow], list[bytes]]] = []
         self._targets: dict[bytes, None] = {}
         self._batches = 0
         self._rules: set[bytes] = set()
         self._against = row_sources.adverse(store)
-        self._findings = Findings(past, self._against)
+        self._findings = AdverseRecordFinder(past, self._against)
 
-    def write(self, noted: Iterable[Stored], told: OnProgress, *, with_bundles: bool) -> None:
+    def write(self, noted: Iterable[StoredRecord], told: OnProgress, *, with_bundles: bool) -> None:
         """Write the rows of the matters among some records, with their bundles and policies."""
         question, store = self.audit.question, self.store
         total = store.count("intent", question.since, question.before)
@@ -79,7 +84,7 @@ class Writer:
                 self._write_rules(records)
         self.audit.epochs = rules_by_epoch(self.past.epochs.values(), self.tally.epochs)
 
-    def conclude(self, progress: OnProgress) -> Verdict:
+    def conclude(self, progress: OnProgress) -> LogVerdict:
         """Derive the verdict from the files, as a stranger does, and write the page."""
         roots = Roots(self.store.coalition, 0, self.store.coalition, "", 0)
         verdict = derive_verdict(self.folder, self.audit, roots, rows_in(self.folder), progress)
@@ -99,7 +104,9 @@ class Writer:
                 path = self.folder / "bundles" / f"{name}{f'-{part + 1}' if part else ''}.bundle"
                 path.write_bytes(self.bundler.encoded(targets, held))
             self.store.read = {} if part else self.store.read
-        of_stranger = Findings(self.past, lambda i: [e for e in self._against(i) if e.id in self._targets])
+        of_stranger = AdverseRecordFinder(
+            self.past, lambda i: [e for e in self._against(i) if e.id in self._targets]
+        )
         for matter, first, targets in self._batch:
             rows, is_proved = first, with_bundles and self.bundler.unproved.isdisjoint(targets)
             inputs = matter.root.body.inputs() if matter.root.header.kind == "intent" else ()
@@ -120,12 +127,16 @@ class Writer:
         self._batch, self._targets, self.store.read = [], {}, {}
 
     def _rederived(
-        self, matter: Matter, rows: list[Row], proved: set[bytes] | None, findings: Findings
-    ) -> list[Row]:
+        self,
+        matter: RowSource,
+        rows: list[ReportRow],
+        proved: set[bytes] | None,
+        findings: AdverseRecordFinder,
+    ) -> list[ReportRow]:
         """The same rows, from the records that were fetched meanwhile, and only from those that a stranger has."""
         assets, chosen, find = {row.asset for row in rows}, set(map(row_key, rows)), self.store.find
 
-        def find_proved(wanted: bytes) -> Stored | None:
+        def find_proved(wanted: bytes) -> StoredRecord | None:
             return find(wanted) if proved is None or wanted in proved else None
 
         self.past.find = find_proved
@@ -140,7 +151,7 @@ class Writer:
         finally:
             self.past.find = find
 
-    def _write_rules(self, records: Iterable[Stored]) -> None:
+    def _write_rules(self, records: Iterable[StoredRecord]) -> None:
         new = [
             record for record in records if record.header.kind in RULE_KINDS and record.id not in self._rules
         ]
@@ -149,7 +160,7 @@ class Writer:
             (self.folder / name).write_bytes(data)
 
 
-def _targets(matter: Matter, rows: list[Row], store: History) -> list[bytes]:
+def _targets(matter: RowSource, rows: list[ReportRow], store: HistoryReader) -> list[bytes]:
     """The records that prove some rows of a matter. The intent is a dependency of its decision."""
     chosen, root = {asset_spelled(row.asset) for row in rows}, matter.root
     about = [r for r in matter.about if r.header.kind != "actuation" or r.body.asset in chosen]

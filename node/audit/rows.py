@@ -12,12 +12,12 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 
 OUTCOMES: Final = load_wording(NEWEST_FORM).sections["outcome"]
 """The outcomes of rows, each with its meaning in the newest format. Totals are listed in this order in all formats."""
-Texts = tuple[str, ...]
+Strings = tuple[str, ...]
 WITH_RETURNED: Final = 6
 """The first form whose rows go by the columns that a table had, and have `classes_left`."""
 
 
-class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
+class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """Each row describes a decision or an approver's response for one asset in a request, or a copy for a partner.
 
     A result that is held for approval also has a row, as does each time someone views it and each response to it.
@@ -44,45 +44,45 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """The name in the credential that was used for the request."""
     requester_kind: str = ""
     """`person`, `agent`, or `automation`."""
-    on_behalf_of: Texts = ()
+    on_behalf_of: Strings = ()
     """The people and agents who delegated their authority to the requester."""
     purpose: str = ""
     """The purpose stated in the request."""
-    classes: Texts = ()
+    classes: Strings = ()
     """The data classes of the output and its columns, including dropped columns."""
-    inputs: Texts = ()
+    inputs: Strings = ()
     """The assets that were read."""
-    input_classes: Texts = ()
+    input_classes: Strings = ()
     """The data classes of the inputs and their columns."""
-    owners: Texts = ()
+    owners: Strings = ()
     """The members that own the data."""
-    approved_by: Texts = ()
+    approved_by: Strings = ()
     """The people who approved, with their authority classes. A decision row lists the approvals that the decision
     relied on, except those that had been withdrawn, or whose credential had become invalid, by that time."""
-    declined_by: Texts = ()
+    declined_by: Strings = ()
     """The people who declined. A decision row lists everyone who declined before the decision."""
-    votes: Texts = ()
+    votes: Strings = ()
     """Each member's vote."""
-    causes: Texts = ()
+    causes: Strings = ()
     """The cause codes given in the votes."""
-    columns_withheld: Texts = ()
+    columns_withheld: Strings = ()
     """The columns that Comity removed from the tables that the step returned. If the version records do not include
     this information, the field lists the columns that the permit drops, and `text` says "The permit withholds"."""
     partitions: int = 0
     """The number of output partitions."""
     partitions_withheld: int = 0
     """The number of partitions that the permit excludes."""
-    obligations: Texts = ()
+    obligations: Strings = ()
     """The transformations that the permit requires, such as masks and row filters."""
     rows_withheld: int = 0
     """The number of table rows that obligations removed. Available only while the node still has the count that
     `comity withheld` shows."""
-    versions: Texts = ()
+    versions: Strings = ()
     """The IDs of the versions that were written under this row's permit."""
     rows_made: int | None = 0
     """The number of table rows in those versions. Empty or `null` if the node has no record of the result, or if the
     rows were not counted."""
-    taken_back: Texts = ()
+    taken_back: Strings = ()
     """Any later rollbacks or revocations of those versions."""
     recipient: str = ""
     """The partner that receives a copy, or `*` for all members."""
@@ -113,7 +113,7 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     # New fields follow here, so that the columns of the CSV keep their places.
     answer: str = ""
     """The ID of the approval or decline."""
-    found_since: Texts = ()
+    found_since: Strings = ()
     """Problems found up to the time the report was created, even after the reporting period. They do not change the
     outcome. `revoked` and `suspended` apply to keys, credentials, tickets, and approvals. `failed`, `disputed`, and
     `withdrawn` are reports from someone authorized to make them. `rolled_back` and `quarantined` describe what the
@@ -125,26 +125,26 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     credential, so the credential's name does not identify the program."""
     code_digest: str = ""
     """The digest of the output's code, which code reviews refer to."""
-    authors: Texts = ()
+    authors: Strings = ()
     """The authors of that code, as considered in the votes: people who signed an authorship statement, and people who
     are listed as authors in a review."""
-    reviewers: Texts = ()
+    reviewers: Strings = ()
     """The people whose reviews of that code were accepted in the votes, with their authority classes. If a review was
     later withdrawn, it is listed in `found_since`."""
-    forge_reviews: Texts = ()
+    forge_reviews: Strings = ()
     """The CI systems that reported a review of that code on a code hosting platform. These reviews are not signed by
     a person."""
-    looked_by: Texts = ()
+    looked_by: Strings = ()
     """The person who viewed rows of the version through the node."""
-    vouched_by: Texts = ()
+    vouched_by: Strings = ()
     """The vouchers that the permit relies on. Each entry gives the recognized coalition and its ID, the asset that its
     data was imported into, and the members that signed the voucher."""
-    classes_left: Texts = ()
+    classes_left: Strings = ()
     """For copies and export versions, the data classes of the asset and of the columns it actually contains. The
     records do not show whether anyone fetched an export."""
 
 
-def in_words(row: Row, form: int = NEWEST_FORM) -> str:
+def in_words(row: ReportRow, form: int = NEWEST_FORM) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
     words = load_wording(form)
     to = words("name.every_member") if row.recipient == "*" else row.recipient
@@ -171,13 +171,13 @@ def in_words(row: Row, form: int = NEWEST_FORM) -> str:
     return " ".join(filter(None, sentences))
 
 
-def is_first_fetch(row: Row, words: Wording) -> bool:
+def is_first_fetch(row: ReportRow, words: Wording) -> bool:
     """Return whether a copy is a partner's first fetch. Rows record this only as a frozen phrase in `own_word`."""
     return words("own.fetched_marker") in row.own_word
 
 
-def _describe_request(row: Row, words: Wording, form: int) -> list[str]:
-    def list_people(key: str, names: Texts) -> str:
+def _describe_request(row: ReportRow, words: Wording, form: int) -> list[str]:
+    def list_people(key: str, names: Strings) -> str:
         return words(key, names=", ".join(names)) if names else ""
 
     request = words(
@@ -210,7 +210,7 @@ def _describe_request(row: Row, words: Wording, form: int) -> list[str]:
     ]
 
 
-def _describe_action(row: Row, words: Wording) -> str:
+def _describe_action(row: ReportRow, words: Wording) -> str:
     if row.text.startswith(words("row.offered")) and not row.versions:
         return words("row.read_offered", asset=source_of(row.asset) or row.asset)
     if not row.inputs:
@@ -219,14 +219,14 @@ def _describe_action(row: Row, words: Wording) -> str:
     return words("row.query" if source_of(row.asset) else "row.make_from", asset=row.asset, inputs=inputs)
 
 
-def _outcome_sentence(row: Row, words: Wording) -> str:
+def _outcome_sentence(row: ReportRow, words: Wording) -> str:
     """Without a vote, the node cannot tell what became of a request: a restore may have lost its decision."""
     if row.outcome == "defer" and not row.votes:
         return words("row.no_votes")
     return words("row.outcome", outcome=words(f"outcome.{row.outcome}"))
 
 
-def _asker(row: Row, words: Wording) -> str:
+def _asker(row: ReportRow, words: Wording) -> str:
     """The requester, for people. All programs of a node share one credential, whatever its name says."""
     if row.requester_kind != "automation" or row.orchestrator in ("", row.requester.rpartition("/")[2]):
         return row.requester
@@ -236,6 +236,6 @@ def _asker(row: Row, words: Wording) -> str:
     return words("row.program_requester", requester=row.requester, program=program)
 
 
-def shortened(names: Texts, words: Wording, most: int = 12) -> str:
+def shortened(names: Strings, words: Wording, most: int = 12) -> str:
     shown = ", ".join(names[:most])
     return words("name.shortened", names=shown, count=len(names) - most) if len(names) > most else shown

@@ -15,8 +15,8 @@ from typing import Any, Final
 import msgspec
 
 from comity.attestation.evaluation.approvals import DECLINED
-from comity.attestation.evaluation.claims import PermittedClass, mode_without_claim
-from comity.attestation.evaluation.reviews import CountedStatements
+from comity.attestation.evaluation.claims import PermittedGroup, mode_without_claim
+from comity.attestation.evaluation.reviews import ValidCodeStatements
 from comity.attestation.policy.releases import EVERYBODY
 from comity.attestation.state_machines.deletions import DELETED, STORE, deletion_subject
 from comity.attestation.state_machines.releases import (
@@ -27,16 +27,23 @@ from comity.attestation.state_machines.releases import (
     is_fetch,
     only_allows_fetch,
 )
-from comity.node.audit.adverse_records import Findings
-from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.adverse_records import AdverseRecordFinder
+from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_columns import add_columns, classes_of_table, describe_enforcement
-from comity.node.audit.rows import WITH_RETURNED, Row, Texts
+from comity.node.audit.rows import WITH_RETURNED, ReportRow, Strings
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.messages.pooled import PADDED
-from comity.node.store.history import Stored
+from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.engine_media_types import is_only_checked
-from comity.protocol.bodies.execution import Actuation, Ask, ClassJudgement, Content, ItemClass, Vote
-from comity.protocol.bodies.outcome import Cause, Mode, Need, ranges_count
+from comity.protocol.bodies.execution import (
+    Content,
+    GroupEvaluation,
+    MaterializationRecord,
+    PartitionGroup,
+    Vote,
+    VoteRequest,
+)
+from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, ranges_count
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.pooling.records import EXTRACT_TYPE
@@ -57,20 +64,20 @@ ABOUT_COPIES: Final = {
 
 
 @dataclass(slots=True)
-class Matter:
+class RowSource:
     """A record, and the records about it that its rows are made from.
 
     Attributes:
         proofs: by asset, the records behind the findings of its rows. `rows` adds them.
     """
 
-    root: Stored
-    about: list[Stored]
+    root: StoredRecord
+    about: list[StoredRecord]
     proofs: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
-    def rows(self, past: PastGovernance, findings: Findings) -> list[Row]:
+    def rows(self, past: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
         if self.root.header.kind == "intent":
-            return list(Request(self, past, findings).rows())
+            return list(IntentRowBuilder(self, past, findings).rows())
         adverse = findings.behind([self.root], self.root.header.at)
         row = copy_row(
             self, past, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
@@ -81,12 +88,17 @@ class Matter:
         self.add_findings(row, rests_on, self.root.header.at, past, findings)
         return [row]
 
-    def approvals(self) -> list[Stored]:
+    def approvals(self) -> list[StoredRecord]:
         """The approvals of one version that the record of its copy names."""
         return [record for record in self.about if record.header.kind == "observation"]
 
     def add_findings(
-        self, row: Row, records: Iterable[Stored | None], at: int, past: PastGovernance, findings: Findings
+        self,
+        row: ReportRow,
+        records: Iterable[StoredRecord | None],
+        at: int,
+        past: GovernanceHistory,
+        findings: AdverseRecordFinder,
     ) -> None:
         """Add what has been found about the records that a row rests on."""
         if adverse := findings.behind(records, at):
@@ -98,7 +110,7 @@ class Matter:
             self.proofs.setdefault(row.asset, set()).update(i for finding in adverse for i in finding.proof)
 
 
-def named_by(observation: Stored) -> bytes:
+def named_by(observation: StoredRecord) -> bytes:
     """The id of the version that a statement is about, or else its subject."""
     if observation.body.claim == DELETED:
         with suppress(ValueError):
@@ -107,26 +119,28 @@ def named_by(observation: Stored) -> bytes:
     return observation.header.subject[0]
 
 
-def in_order(texts: Iterable[str]) -> Texts:
+def in_order(texts: Iterable[str]) -> Strings:
     return tuple(sorted(set(texts)))
 
 
-def _add_text(row: Row, *sentences: str) -> None:
+def _add_text(row: ReportRow, *sentences: str) -> None:
     row.text = " ".join(dict.fromkeys(filter(None, (row.text, *sentences))))
 
 
-def _with_makers(past: PastGovernance, versions: Iterable[Stored | None]) -> Iterator[Stored | None]:
+def _with_makers(
+    past: GovernanceHistory, versions: Iterable[StoredRecord | None]
+) -> Iterator[StoredRecord | None]:
     """Some versions, each with the credential under which it was made."""
     for version in versions:
-        if version is not None and isinstance(version.body, Actuation):
+        if version is not None and isinstance(version.body, MaterializationRecord):
             yield from (version, past.find(version.body.metering.authority))
 
 
-def _is_approval(word: Stored) -> bool:
+def _is_approval(word: StoredRecord) -> bool:
     return word.body.claim == "approval" and word.header.outcome == "approved"
 
 
-def _reason(decline: Stored, past: PastGovernance) -> str:
+def _reason(decline: StoredRecord, past: GovernanceHistory) -> str:
     # People write anything as a reason, names too.
     why = decline.body.parameters.get("reason", "") if past.names else ""
     if not why:
@@ -135,7 +149,7 @@ def _reason(decline: Stored, past: PastGovernance) -> str:
 
 
 def _classes(
-    past: PastGovernance, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
+    past: GovernanceHistory, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
 ) -> set[str]:
     """The classes of some data and of their columns: by the policies of an epoch, and by their signed state."""
     classes = past.classes(epoch, asset, columns)
@@ -144,12 +158,12 @@ def _classes(
     return classes
 
 
-class Request:
+class IntentRowBuilder:
     """An intent, with its decisions, votes, answers of people and results."""
 
-    def __init__(self, matter: Matter, past: PastGovernance, findings: Findings) -> None:
+    def __init__(self, matter: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder) -> None:
         self.matter, self.intent, self.past, self.findings = matter, matter.root, past, findings
-        by_kind: dict[str, list[Stored]] = {}
+        by_kind: dict[str, list[StoredRecord]] = {}
         for record in sorted(matter.about, key=lambda record: (record.header.at, record.id)):
             by_kind.setdefault(record.header.kind, []).append(record)
         decisions = (*by_kind.get("refusal", ()), *by_kind.get("permit", ()))
@@ -160,21 +174,21 @@ class Request:
         words = filter(past.approver, by_kind.get("observation", ()))
         # Within one second, an approval comes after a decline.
         self.words = sorted(words, key=lambda answer: (answer.header.at, _is_approval(answer)))
-        self._results: dict[str, list[Stored]] = {}
+        self._results: dict[str, list[StoredRecord]] = {}
         for record in by_kind.get("actuation", ()):
             self._results.setdefault(record.body.asset, []).append(record)
         self._claims = {(p.id, c.index): c for p in by_kind.get("permit", ()) for c in p.body.claims}
-        self._cast: dict[bytes, list[Stored]] = {}
-        self._code: dict[bytes, list[CountedStatements]] = {}
+        self._cast: dict[bytes, list[StoredRecord]] = {}
+        self._code: dict[bytes, list[ValidCodeStatements]] = {}
         self._holder = past.holder(self.intent.body.credential)
 
-    def rows(self) -> Iterator[Row]:
+    def rows(self) -> Iterator[ReportRow]:
         """For each asset, by time: its decisions, the answers of people, and its standing if it is open."""
         answers = [word for word in self.words if _is_approval(word) or word.body.claim == DECLINED]
         newest = {decision.body.ask: decision for decision in self.decisions}
         declines = self._standing_declines() if answers else []
         for index, group in enumerate(self.intent.body.classes):
-            under: dict[bytes, list[Stored]] = {}
+            under: dict[bytes, list[StoredRecord]] = {}
             for version in self.results_of(group):
                 under.setdefault(version.body.permit, []).append(version)
             # A node narrows a permit to what its other coalitions permit. Both records are one decision.
@@ -190,11 +204,11 @@ class Request:
             kept = (row for row in rows if row.outcome != "declined")
             yield from sorted((*answer_rows, *kept), key=lambda row: row.at)
 
-    def judged(self, index: int, group: ItemClass, decision: Stored | None) -> Row:
+    def judged(self, index: int, group: PartitionGroup, decision: StoredRecord | None) -> ReportRow:
         """The row of a decision, or of the newest votes, without people, results and findings."""
         intent, header = self.intent.body, self.intent.header
         asked_at = date_of(header.at)
-        row = Row(
+        row = ReportRow(
             at=asked_at,
             outcome="",
             asset=assets_as_written(group.asset),
@@ -218,7 +232,9 @@ class Request:
         self._add_votes(row, index, group, decision)
         return row
 
-    def _decision_row(self, index: int, group: ItemClass, decision: Stored, results: list[Stored]) -> Row:
+    def _decision_row(
+        self, index: int, group: PartitionGroup, decision: StoredRecord, results: list[StoredRecord]
+    ) -> ReportRow:
         row, relied = self.judged(index, group, decision), self.relied(decision)
         row.columns_withheld = tuple(map(column_as_written, row.columns_withheld))
         approvals = [word for word in self.words if _is_approval(word) and word.id in (relied or ())]
@@ -244,7 +260,7 @@ class Request:
         self._add_findings(row, group, rests_on, decision.body.t)
         return row
 
-    def _add_enforcement(self, row: Row, contents: list[Content]) -> None:
+    def _add_enforcement(self, row: ReportRow, contents: list[Content]) -> None:
         """Add how the permit was enforced on database tables. Nothing is withheld from a table that is only checked."""
         words, forbidden = self.past.words, row.columns_withheld
         absent = words("engine.absent_columns", columns=", ".join(forbidden)) if forbidden else ""
@@ -255,7 +271,9 @@ class Request:
                 if enforcement not in row.text:
                     _add_text(row, enforcement, absent if is_checked else "")
 
-    def _add_code(self, row: Row, index: int, group: ItemClass, decision: Stored | None) -> None:
+    def _add_code(
+        self, row: ReportRow, index: int, group: PartitionGroup, decision: StoredRecord | None
+    ) -> None:
         """Add the authors and reviewers that the votes have counted."""
         past, key, votes = self.past, decision.id if decision is not None else b"", self._votes_of(decision)
         row.code_digest = (group.source or b"").hex()
@@ -281,14 +299,14 @@ class Request:
             row.reviewers = in_order(who for by_person, who in reviews if by_person)
             row.forge_reviews = in_order(who for by_person, who in reviews if not by_person)
 
-    def _was_taken_back(self, approval: Stored, decision: Stored) -> bool:
+    def _was_taken_back(self, approval: StoredRecord, decision: StoredRecord) -> bool:
         """Whether the voters knew that an approval was taken back. An ask may name it all the same."""
         known = {record_id for vote in self._votes_of(decision) for record_id in vote.body.adverse}
         return any(
             finding.record.id in known for finding in self.findings.behind([approval], decision.body.t)
         )
 
-    def _undecided_row(self, index: int, group: ItemClass, declines: list[Stored]) -> Row:
+    def _undecided_row(self, index: int, group: PartitionGroup, declines: list[StoredRecord]) -> ReportRow:
         row, is_revoked = self.judged(index, group, None), self.findings.is_revoked
         self._add_people(
             row, [word for word in self.words if _is_approval(word) and not is_revoked(word)], None
@@ -304,7 +322,7 @@ class Request:
         self._add_findings(row, group, (*votes, *filter(_is_approval, self.words)), at)
         return row
 
-    def standing(self, row: Row, *, is_withdrawn: bool, is_declined: bool) -> str:
+    def standing(self, row: ReportRow, *, is_withdrawn: bool, is_declined: bool) -> str:
         """The outcome of a row without a decision. A decline shows only while the votes ask for an approval."""
         if is_withdrawn:
             return "withdrawn"
@@ -314,7 +332,7 @@ class Request:
             return "voted"
         return "expired" if self.intent.body.expires <= self.past.now else "defer"
 
-    def _answer_row(self, word: Stored, rows: list[Row], *, stands: bool) -> Row:
+    def _answer_row(self, word: StoredRecord, rows: list[ReportRow], *, stands: bool) -> ReportRow:
         """The row of an approval or a decline. It has the classes and the epoch of the next row of its asset."""
         at, who, is_approval = date_of(word.header.at), (self.past.approver(word),), _is_approval(word)
         is_waiting = stands and rows[-1].outcome == "declined"
@@ -340,9 +358,9 @@ class Request:
         row.found_since = in_order((*waited, *row.found_since))
         return row
 
-    def _standing_declines(self) -> list[Stored]:
+    def _standing_declines(self) -> list[StoredRecord]:
         """The declines that were neither withdrawn, nor followed by an approval of the same person."""
-        declines: dict[str, list[Stored]] = {}
+        declines: dict[str, list[StoredRecord]] = {}
         for word in self.words:
             if _is_approval(word):
                 declines.pop(self.past.approver(word), None)
@@ -350,7 +368,7 @@ class Request:
                 declines.setdefault(self.past.approver(word), []).append(word)
         return [word for words in declines.values() for word in words]
 
-    def _add_people(self, row: Row, approvals: list[Stored], until: int | None) -> None:
+    def _add_people(self, row: ReportRow, approvals: list[StoredRecord], until: int | None) -> None:
         """Add who approved, and who had declined until a time, whatever they said later."""
         declines = [
             word
@@ -363,15 +381,17 @@ class Request:
         row.declined_by = in_order(map(self.past.approver, declines))
         _add_text(row, *map(self.reason, declines))
 
-    def reason(self, decline: Stored) -> str:
+    def reason(self, decline: StoredRecord) -> str:
         return _reason(decline, self.past)
 
-    def relied(self, decision: Stored | None) -> set[bytes] | None:
+    def relied(self, decision: StoredRecord | None) -> set[bytes] | None:
         """The ids that the ask of a decision or of a vote names; None if no ask is held."""
         ask = self.past.find(decision.body.ask) if decision is not None else None
-        return set(ask.body.relied) if ask is not None and isinstance(ask.body, Ask) else None
+        return set(ask.body.relied) if ask is not None and isinstance(ask.body, VoteRequest) else None
 
-    def _add_findings(self, row: Row, group: ItemClass, more: Iterable[Stored | None], at: int) -> None:
+    def _add_findings(
+        self, row: ReportRow, group: PartitionGroup, more: Iterable[StoredRecord | None], at: int
+    ) -> None:
         """Add the findings on the request, its credential, its ticket and its inputs, and on some more records."""
         past, intent = self.past, self.intent
         own = map(past.find, (intent.body.credential, *intent.header.subject))
@@ -380,7 +400,7 @@ class Request:
         others = (e for e in more if e and (e.header.kind != "actuation" or e.body.intent == intent.id))
         self.matter.add_findings(row, (intent, *own, *inputs, *others), at, past, self.findings)
 
-    def _votes_of(self, decision: Stored | None) -> list[Stored]:
+    def _votes_of(self, decision: StoredRecord | None) -> list[StoredRecord]:
         """The votes of a decision; without one, the newest vote of each member."""
         key = decision.id if decision is not None else b""
         if key not in self._cast:
@@ -390,10 +410,12 @@ class Request:
             self._cast[key] = [vote for _, vote in sorted({v.header.member: v for v in whole}.items())]
         return self._cast[key]
 
-    def _add_votes(self, row: Row, index: int, group: ItemClass, decision: Stored | None) -> None:
+    def _add_votes(
+        self, row: ReportRow, index: int, group: PartitionGroup, decision: StoredRecord | None
+    ) -> None:
         claim = self._claims.get((decision.id, index)) if decision is not None else None
         votes = self._votes_of(decision)
-        judged: list[ClassJudgement] = [vote.body.judgements[index] for vote in votes]
+        judged: list[GroupEvaluation] = [vote.body.judgements[index] for vote in votes]
         newest: Any = decision or max(votes, key=lambda vote: vote.body.t, default=None)
         epoch = newest.body.epoch if newest is not None else b""
         state = claim.state if claim is not None else judged[0].state if judged else None
@@ -414,13 +436,15 @@ class Request:
             # A permit may leave out some assets of its intent.
             left_out = mode_without_claim(judgement.outcome for judgement in judged)
             is_refusal = decision.header.kind == "refusal"
-            row.outcome = str(claim.mode if claim is not None else Mode.REFUSE if is_refusal else left_out)
+            row.outcome = str(
+                claim.mode if claim is not None else OutcomeKind.REFUSE if is_refusal else left_out
+            )
             row.decision = decision.id.hex()
             row.vouched_by = (
                 in_order(self.findings.vouched(decision.body, group)) if claim is not None else ()
             )
-        if claim is not None and claim.mode is Mode.RESTRICT:
-            sentences += self._add_restrictions(row, PermittedClass(group, claim))
+        if claim is not None and claim.mode is OutcomeKind.RESTRICT:
+            sentences += self._add_restrictions(row, PermittedGroup(group, claim))
         sentences += (
             self.past.words(
                 "row.column_copy", column=column_as_written(note.name), source=column_as_written(source)
@@ -430,11 +454,11 @@ class Request:
         )
         _add_text(row, *sentences)
 
-    def _add_inputs(self, row: Row, group: ItemClass, epoch: bytes) -> None:
+    def _add_inputs(self, row: ReportRow, group: PartitionGroup, epoch: bytes) -> None:
         names, classes = set[str](), set[str]()
         for version in group.all_inputs():
             record = self.past.find(version)
-            if record is None or not isinstance(record.body, Actuation):
+            if record is None or not isinstance(record.body, MaterializationRecord):
                 names.add(self.past.words("name.missing_version"))
                 continue
             names.add(record.body.asset)
@@ -449,7 +473,7 @@ class Request:
             classes |= _classes(self.past, b"", "", crossing.state, ())
         row.inputs, row.input_classes = in_order(map(assets_as_written, names)), in_order(classes)
 
-    def _add_restrictions(self, row: Row, permitted: PermittedClass) -> list[str]:
+    def _add_restrictions(self, row: ReportRow, permitted: PermittedGroup) -> list[str]:
         """Add what a permit leaves out. Returns the sentences of its obligations."""
         claim = permitted.claim
         row.columns_withheld = tuple(permitted.columns_withheld(self.past.find))
@@ -460,12 +484,12 @@ class Request:
         )
         return [self.past.sentence(b"", term) for term in claim.obligations]
 
-    def results_of(self, group: ItemClass) -> list[Stored]:
+    def results_of(self, group: PartitionGroup) -> list[StoredRecord]:
         # Partitions of one asset that declare other columns are in other classes.
         of_asset = self._results.get(group.asset, ())
         return [record for record in of_asset if group.index_of(record.body.partition) is not None]
 
-    def add_results(self, row: Row, results: list[Stored]) -> list[Stored]:
+    def add_results(self, row: ReportRow, results: list[StoredRecord]) -> list[StoredRecord]:
         """Add versions, and the records that take them back. Returns the versions."""
         versions = [record for record in results if record.header.outcome == "promoted"]
         row.versions = tuple(version.id.hex() for version in versions)
@@ -474,7 +498,7 @@ class Request:
         return versions
 
 
-def _copy_outcome(root: Stored, past: PastGovernance) -> str:
+def _copy_outcome(root: StoredRecord, past: GovernanceHistory) -> str:
     """The outcome of a statement about copies, or `fetched`. Forms before 6 know no shares."""
     outcome = ABOUT_COPIES[root.body.claim, str(root.header.outcome)]
     if outcome != "copied":
@@ -486,14 +510,14 @@ def _copy_outcome(root: Stored, past: PastGovernance) -> str:
     return "fetched" if is_fetch(root.body) else outcome
 
 
-def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]) -> Row:
+def copy_row(matter: RowSource, past: GovernanceHistory, revocations: Iterable[StoredRecord]) -> ReportRow:
     """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
     root, header, words = matter.root, matter.root.header, past.words
     event = _copy_outcome(root, past)
     outcome = "copied" if event == "fetched" else event
     who = past.approver(root) or past.signer(root)
     version = next((record for record in matter.about if record.header.kind == "actuation"), None)
-    row = Row(
+    row = ReportRow(
         at=date_of(header.at),
         outcome="result_approved" if outcome == "copy_approved" and root.body.shown else outcome,
         asset=words("name.missing_asset"),

@@ -20,17 +20,17 @@ from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.bundles.offline import Report, verify_bundle
+from comity.attestation.bundles.offline import BundleReport, verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.node.audit.bundling import Bundler
+from comity.node.audit.bundling import ReportBundleBuilder
 from comity.node.node_dir.private_files import read_file
-from comity.node.store.history import History, Stored, as_stored
+from comity.node.store.history import HistoryReader, StoredRecord, as_stored
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.exchange.bundle import BundleForm
+from comity.protocol.exchange.bundle import SerializedBundle
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256
 
@@ -44,7 +44,7 @@ _CONVERTED: Final = (
 T = TypeVar("T")
 
 
-class Statement(msgspec.Struct, kw_only=True):
+class FolderStatement(msgspec.Struct, kw_only=True):
     """The fields of every statement. `files` has the SHA-256 of each file, by its path in the folder.
 
     `v` is 7 for a report, 6 for one in the earlier wording, 5 for one without `classes_left`, 4 for one whose sentences
@@ -91,7 +91,13 @@ def digest_of(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def sign(folder: Path, statement: Statement, author: Author, store: History, bundler: Bundler) -> None:
+def sign(
+    folder: Path,
+    statement: FolderStatement,
+    author: SigningIdentity,
+    store: HistoryReader,
+    bundler: ReportBundleBuilder,
+) -> None:
     """Add the statement about all files of a folder, and its proof."""
     paths = sorted(path for path in folder.rglob("*") if path.is_file())
     statement.files = {path.relative_to(folder).as_posix(): digest_of(path) for path in paths}
@@ -107,10 +113,10 @@ def sign(folder: Path, statement: Statement, author: Author, store: History, bun
 
 @dataclass(frozen=True, slots=True)
 class VerifiedBundle:
-    report: Report
-    targets: list[Stored]
-    epochs: list[Stored]
-    held: dict[bytes, Stored]
+    report: BundleReport
+    targets: list[StoredRecord]
+    epochs: list[StoredRecord]
+    held: dict[bytes, StoredRecord]
 
 
 def verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
@@ -123,13 +129,13 @@ def verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
     except VerificationError as exc:
         exc.args = (f"{name}: {exc}",)
         raise
-    form = msgspec.msgpack.decode(data, type=BundleForm)
+    form = msgspec.msgpack.decode(data, type=SerializedBundle)
     held = {record.id: record for record in map(as_stored, form.records) if record is not None}
     epochs = [epoch for epoch in map(as_stored, form.epochs) if epoch is not None]
     return VerifiedBundle(report, [held[i] for i in form.targets], epochs, held)
 
 
-def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]]:
+def verified_statement(folder: Path, roots: Roots) -> tuple[FolderStatement, list[str]]:
     """The statement of a folder whose signature and files are right, and the files that it does not list.
 
     Raises:
@@ -144,7 +150,7 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]
     signed, data = proof.targets[0], read_file(folder / STATEMENT, BUNDLE_BYTES_MAX)[0]
     if not isinstance(signed.body, Observation) or signed.body.shown != sha256(data):
         raise wrong(f"{STATEMENT} is not the statement that was signed{_CONVERTED}")
-    statement = decoded(data, Statement, STATEMENT)
+    statement = decoded(data, FolderStatement, STATEMENT)
     certificate = getattr(proof.held.get(signed.authority or b""), "body", None)
     signed_as = (signed.header.member, signed.header.at, signed.body.claim)
     if signed_as != (statement.member, statement.made, statement.claim) or not isinstance(

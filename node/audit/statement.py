@@ -8,12 +8,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from comity.node.audit.log_files import OBSERVATIONS, Stated
-from comity.node.audit.row_filter import Question
-from comity.node.audit.signed_folder import STATEMENT, Statement, decoded, wrong
-from comity.node.audit.store_gaps import Coverage
+from comity.node.audit.log_files import OBSERVATIONS, LogManifest
+from comity.node.audit.row_filter import ReportQuery
+from comity.node.audit.signed_folder import STATEMENT, FolderStatement, decoded, wrong
+from comity.node.audit.store_gaps import StoreCoverage
 from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
-from comity.node.store.history import Heading
+from comity.node.store.history import HeaderSummary
 
 FORM: Final = NEWEST_FORM
 """The form that this release writes. Its wording is frozen: another sentence needs another form."""
@@ -23,7 +23,7 @@ CSV: Final = "decisions.csv"
 LINES: Final = "decisions.jsonl"
 
 
-class Audit(Statement, kw_only=True):
+class ReportStatement(FolderStatement, kw_only=True):
     """The statement of a report.
 
     Attributes:
@@ -31,9 +31,9 @@ class Audit(Statement, kw_only=True):
         epochs: by number, the files of each epoch under which something was decided, without their endings.
     """
 
-    question: Question
-    coverage: Coverage
-    log: Stated | None = None
+    question: ReportQuery
+    coverage: StoreCoverage
+    log: LogManifest | None = None
     totals: dict[str, int] = {}  # noqa: RUF012  # msgspec copies it
     epochs: dict[str, list[str]] = {}  # noqa: RUF012  # msgspec copies it
 
@@ -53,7 +53,7 @@ class Audit(Statement, kw_only=True):
         has_headers = self.log is not None and self.log.headers is not None
         return has_headers and not self.question.conditions()
 
-    def shows_body_of(self, header: Heading) -> bool:
+    def shows_body_of(self, header: HeaderSummary) -> bool:
         """Whether a leaf has a line in `OBSERVATIONS`. A header does not say whether an observation needs a row."""
         if (header.kind, header.member) != ("observation", self.member):
             return False
@@ -66,9 +66,9 @@ class Audit(Statement, kw_only=True):
         return {PAGE, CSV, LINES, *observations, *(self.log.files() if self.log else ())}
 
 
-def audit_in(folder: Path) -> Audit:
+def audit_in(folder: Path) -> ReportStatement:
     """The statement of a report, after `verified_statement`."""
-    audit = decoded((folder / STATEMENT).read_bytes(), Audit, STATEMENT)
+    audit = decoded((folder / STATEMENT).read_bytes(), ReportStatement, STATEMENT)
     if (audit.log is None) != (audit.v in (1, 2)):
         raise wrong(f"{STATEMENT} does not have the fields that format {audit.v} requires")
     if unlisted := audit.required_files() - audit.files.keys():

@@ -8,8 +8,8 @@ from typing import Final
 import msgspec
 
 from comity.node.audit.wording import NEWEST_FORM, load_wording
-from comity.node.client.audit_client import MissingIntent, VotesChecked
-from comity.node.store.history import History, Stored
+from comity.node.client.audit_client import MissingIntent, VoteComparisonResponse
+from comity.node.store.history import HistoryReader, StoredRecord
 from comity.protocol.limits import ASK_PAST_S
 from comity.protocol.serialization.name_escaping import assets_as_written
 from comity.protocol.serialization.toml_values import date_of
@@ -20,11 +20,11 @@ PAGES_MAX: Final = 100_000
 """Answers of one member: a hundred million votes."""
 _LEGACY_RESTORE_PREFIX: Final = "The store was restored or copied"
 """Formats up to 6 have no `restore_notes`. They mark a restore with an entry of `uncovered` that begins like this."""
-AskVotes = Callable[[str, int, int, str], VotesChecked]
+VotePageFetcher = Callable[[str, int, int, str], VoteComparisonResponse]
 """Has the node check a page of a member's votes: member, the period, and the place after the page before."""
 
 
-class Coverage(msgspec.Struct, kw_only=True):
+class StoreCoverage(msgspec.Struct, kw_only=True):
     """The node's word on the completeness of its store.
 
     Attributes:
@@ -68,7 +68,7 @@ class Coverage(msgspec.Struct, kw_only=True):
         return f"{own}.{others}"
 
 
-def check_own(coverage: Coverage, store: History, since: int, pruned: int, numbers: range) -> None:
+def check_own(coverage: StoreCoverage, store: HistoryReader, since: int, pruned: int, numbers: range) -> None:
     """Add the gaps among some numbers of the node's own records, unless they lie before the time `pruned`."""
     for count, before, after in store.gaps(numbers):
         begin, end = (record.header.at if record is not None else 0 for record in (before, after))
@@ -80,7 +80,7 @@ def check_own(coverage: Coverage, store: History, since: int, pruned: int, numbe
             )
 
 
-def _described(store: History, record: Stored | None) -> str:
+def _described(store: HistoryReader, record: StoredRecord | None) -> str:
     if record is None:
         return "the start of its history"
     intent = store.find(getattr(record.body, "intent", record.id))
@@ -91,7 +91,9 @@ def _described(store: History, record: Stored | None) -> str:
     return f"the {kind} dated {date_of(record.header.at)}{about}"
 
 
-def check_votes(coverage: Coverage, members: Collection[str], ask: AskVotes, since: int, before: int) -> None:
+def check_votes(
+    coverage: StoreCoverage, members: Collection[str], ask: VotePageFetcher, since: int, before: int
+) -> None:
     """Add the intents on which other members voted in a period, and that the store lacks."""
     missing: dict[str, tuple[MissingIntent, list[str]]] = {}
     for member in members:
@@ -118,7 +120,7 @@ def check_votes(coverage: Coverage, members: Collection[str], ask: AskVotes, sin
 
 
 def add_uncovered(
-    coverage: Coverage, store: History, since: int, *, has_others: bool, has_partners: bool
+    coverage: StoreCoverage, store: HistoryReader, since: int, *, has_others: bool, has_partners: bool
 ) -> None:
     """Add a sentence for each kind of activity that leaves no record in the store, or whose records are gone.
 

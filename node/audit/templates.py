@@ -10,7 +10,7 @@ from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_tem
 from comity.node.audit.wording import NEWEST_FORM, read_frozen
 
 
-class Demand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Requirement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One demand of a law or a review. `at` is its place in the source.
 
     Attributes:
@@ -27,7 +27,7 @@ class Demand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     outcomes: tuple[str, ...] = ()
 
 
-class Template(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ReportTemplate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The demands of one source.
 
     Attributes:
@@ -38,13 +38,13 @@ class Template(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     title: str
     source: str
     leaves_out: str
-    demands: tuple[Demand, ...]
+    demands: tuple[Requirement, ...]
     applies: str = ""
 
 
 @cache
-def templates(form: int = NEWEST_FORM) -> dict[str, Template]:
+def templates(form: int = NEWEST_FORM) -> dict[str, ReportTemplate]:
     """The templates in the words of one form of reports."""
     if form <= LAST_LEGACY_FORMAT:
-        return msgspec.convert(read_legacy_templates(form, read_frozen), dict[str, Template])
-    return msgspec.convert(read_frozen(f"templates_{form}.toml"), dict[str, Template])
+        return msgspec.convert(read_legacy_templates(form, read_frozen), dict[str, ReportTemplate])
+    return msgspec.convert(read_frozen(f"templates_{form}.toml"), dict[str, ReportTemplate])

@@ -13,11 +13,11 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.node.audit.adverse_records import Findings
-from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.adverse_records import AdverseRecordFinder
+from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.wording import Wording
-from comity.node.derived_state.audit_mode_records import AuditMode, audit_modes
-from comity.node.store.history import Stored
+from comity.node.derived_state.audit_mode_records import AuditModeScope, audit_modes
+from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.control_changes import CONTROLS, number_in
 from comity.protocol.bodies.governance import Credential, Epoch
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
@@ -25,14 +25,14 @@ from comity.protocol.serialization.kinds import kinds_with
 from comity.protocol.serialization.name_escaping import assets_as_written
 from comity.protocol.serialization.toml_values import date_of
 
-Part: TypeAlias = Literal["enforced", "whole", "witnessed"]
+HeadlineQuestion: TypeAlias = Literal["enforced", "whole", "witnessed"]
 """The parts of the headline."""
 NAMED_MAX: Final = 20
 """Patterns in one sentence, and spans of audit mode among the exceptions. A reader skips a longer list."""
 _LOGGED: Final = frozenset(kinds_with("logged"))
 
 
-class Event(msgspec.Struct, frozen=True):
+class TimelineEvent(msgspec.Struct, frozen=True):
     """A change of control.
 
     Attributes:
@@ -48,21 +48,21 @@ class Event(msgspec.Struct, frozen=True):
     text: str
 
 
-class Doubt(msgspec.Struct, frozen=True):
+class HeadlineCaveat(msgspec.Struct, frozen=True):
     """A reason why some parts of the headline say no."""
 
     text: str
-    parts: tuple[Part, ...] = ("enforced", "whole")
+    parts: tuple[HeadlineQuestion, ...] = ("enforced", "whole")
 
 
 class Timeline(msgspec.Struct, frozen=True):
     """The events of a period in the order of the log, and its doubts."""
 
-    events: list[Event]
-    doubts: list[Doubt]
+    events: list[TimelineEvent]
+    doubts: list[HeadlineCaveat]
 
 
-class Arrival(msgspec.Struct, frozen=True):
+class ArrivalWindow(msgspec.Struct, frozen=True):
     """Signed times at which the node's log still lacked a record, and at which it held it. 0 if none is known."""
 
     lacked: int = 0
@@ -75,7 +75,11 @@ def is_of_timeline(kind: str, subject: Sequence[bytes]) -> bool:
 
 
 def timeline_of(
-    records: Sequence[Stored], past: PastGovernance, since: int, before: int, arrivals: Mapping[str, Arrival]
+    records: Sequence[StoredRecord],
+    past: GovernanceHistory,
+    since: int,
+    before: int,
+    arrivals: Mapping[str, ArrivalWindow],
 ) -> Timeline:
     """The timeline of a period.
 
@@ -87,8 +91,10 @@ def timeline_of(
     controls, words = [record for record in records if is_control(record, past)], past.words
     events = [*_log_events(controls, words), *_revocation_events(records, past, since, before)]
     changes = list(_audit_modes(controls))
-    for (_, earlier), (record, mode) in zip([(None, AuditMode()), *changes], changes, strict=False):
-        change = "ends" if mode == AuditMode() else "begins" if earlier == AuditMode() else "changes"
+    for (_, earlier), (record, mode) in zip([(None, AuditModeScope()), *changes], changes, strict=False):
+        change = (
+            "ends" if mode == AuditModeScope() else "begins" if earlier == AuditModeScope() else "changes"
+        )
         assets = _asset_words(earlier if change == "ends" else mode, words)
         events.append(
             _event(record, f"audit_mode_{change}", words(f"timeline.audit_mode_{change}", assets=assets))
@@ -99,13 +105,13 @@ def timeline_of(
         for spans in (_audit_mode_spans(controls, changes, before, words), _lacking_spans(controls, words))
     )
     if (more := len(observed) - NAMED_MAX) > 0:
-        observed[NAMED_MAX:] = [Doubt(words("doubt.audit_mode_more", count=more), ("enforced",))]
+        observed[NAMED_MAX:] = [HeadlineCaveat(words("doubt.audit_mode_more", count=more), ("enforced",))]
     # The first log begins before it takes the epochs that are older than itself.
     begun = min((control.header.at for control in controls), default=0)
     places |= {r.id.hex(): -1 for r in records if r.id in past.epochs and r.header.at < begun}
     shown = [event for event in events if since <= event.at < before]
     for event in _rule_events(records, past):
-        arrival = arrivals.get(event.record, Arrival())
+        arrival = arrivals.get(event.record, ArrivalWindow())
         # Rules that were drafted before the period may have come into force in it.
         may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
         if may_arrive or since <= event.at < before:
@@ -114,7 +120,7 @@ def timeline_of(
     return Timeline(sorted(shown, key=lambda event: places[event.record]), observed + lacking)
 
 
-def _arrival_sentence(arrival: Arrival, signed: int, words: Wording) -> str:
+def _arrival_sentence(arrival: ArrivalWindow, signed: int, words: Wording) -> str:
     """Say when rules reached the node. They were not in force there before."""
     lacked, held = date_of(arrival.lacked), date_of(arrival.held)
     if not arrival.held:
@@ -125,11 +131,11 @@ def _arrival_sentence(arrival: Arrival, signed: int, words: Wording) -> str:
     )
 
 
-def _event(record: Stored, what: str, text: str) -> Event:
-    return Event(record.header.at, what, record.id.hex(), text)
+def _event(record: StoredRecord, what: str, text: str) -> TimelineEvent:
+    return TimelineEvent(record.header.at, what, record.id.hex(), text)
 
 
-def is_control(record: Stored, past: PastGovernance) -> bool:
+def is_control(record: StoredRecord, past: GovernanceHistory) -> bool:
     """Whether the node states a change of control in a record. A person or a partner cannot state one for it."""
     if record.header.kind != "observation" or record.member != past.member or record.authority is None:
         return False
@@ -138,7 +144,7 @@ def is_control(record: Stored, past: PastGovernance) -> bool:
     return is_of_node and [CONTROLS.get(digest) for digest in record.header.subject] == [record.body.claim]
 
 
-def _log_events(controls: Sequence[Stored], words: Wording) -> Iterator[Event]:
+def _log_events(controls: Sequence[StoredRecord], words: Wording) -> Iterator[TimelineEvent]:
     for control in controls:
         claim, values = control.body.claim, control.body.parameters
         if claim == "log_begins":
@@ -153,17 +159,19 @@ def _log_events(controls: Sequence[Stored], words: Wording) -> Iterator[Event]:
             yield _event(control, claim, words("timeline.pruned", before=limit, count=count))
 
 
-def _restore_sentence(record: Stored, words: Wording) -> str:
+def _restore_sentence(record: StoredRecord, words: Wording) -> str:
     backup, at = (date_of(number_in(record.body.parameters, name)) for name in ("backup", "restored"))
     return words("timeline.restore", at=at, backup=backup)
 
 
-def _loss_sentence(record: Stored, words: Wording) -> str:
+def _loss_sentence(record: StoredRecord, words: Wording) -> str:
     signed, held = (number_in(record.body.parameters, name) for name in ("signed", "held"))
     return words("timeline.records_lost", held=held, signed=signed)
 
 
-def _lacking_spans(controls: Sequence[Stored], words: Wording) -> Iterator[tuple[int, int, Doubt]]:
+def _lacking_spans(
+    controls: Sequence[StoredRecord], words: Wording
+) -> Iterator[tuple[int, int, HeadlineCaveat]]:
     """The times about which the log may not say everything: the first second, the last second, and why."""
     pruned = 0
     # By log: the last time up to which it is known to be whole, and the beginning of the next log.
@@ -173,42 +181,51 @@ def _lacking_spans(controls: Sequence[Stored], words: Wording) -> Iterator[tuple
         claim, values, at = control.body.claim, control.body.parameters, control.header.at
         pruned = max(pruned, number_in(values, "before" if claim == "pruned" else "pruned"))
         if values.get("earlier"):
-            yield 0, at, Doubt(words("doubt.audit_mode_earlier", at=date_of(at)), ("enforced",))
+            yield 0, at, HeadlineCaveat(words("doubt.audit_mode_earlier", at=date_of(at)), ("enforced",))
         if claim == "records_lost":
-            yield *ends.get(values.get("log"), (0, max(at, last))), Doubt(_loss_sentence(control, words))
+            yield (
+                *ends.get(values.get("log"), (0, max(at, last))),
+                HeadlineCaveat(_loss_sentence(control, words)),
+            )
         if claim == "log_begins":
             backup, restored = number_in(values, "backup"), number_in(values, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
             log, when = values.get("log"), date_of(at)
             if restored:
-                doubt = Doubt(_restore_sentence(control, words))
+                doubt = HeadlineCaveat(_restore_sentence(control, words))
                 yield min(backup, restored, at), max(backup, restored, at), doubt
             if values.get("cause") == "lost":
-                yield 0, at, Doubt(words("doubt.store_lost", at=when))
+                yield 0, at, HeadlineCaveat(words("doubt.store_lost", at=when))
             if values.get("cause") == "upgrade":
-                yield 0, at, Doubt(words("doubt.upgrade", at=when))
+                yield 0, at, HeadlineCaveat(words("doubt.upgrade", at=when))
         last = max(last, at)
-    yield 0, pruned - 1, Doubt(words("doubt.pruned", before=date_of(pruned)), ("whole",))
+    yield 0, pruned - 1, HeadlineCaveat(words("doubt.pruned", before=date_of(pruned)), ("whole",))
 
 
-def _audit_modes(controls: Sequence[Stored]) -> Iterator[tuple[Stored, AuditMode]]:
+def _audit_modes(controls: Sequence[StoredRecord]) -> Iterator[tuple[StoredRecord, AuditModeScope]]:
     """Each change of audit mode, with the last record that states it."""
-    records, earlier = [control for control in controls if control.body.claim == "audit_mode"], AuditMode()
+    records, earlier = (
+        [control for control in controls if control.body.claim == "audit_mode"],
+        AuditModeScope(),
+    )
     for record, mode in zip(records, audit_modes(r.body.parameters for r in records), strict=True):
         if mode is not None and mode != earlier:
             yield record, (earlier := mode)
 
 
 def _audit_mode_spans(
-    controls: Sequence[Stored], changes: Sequence[tuple[Stored, AuditMode]], before: int, words: Wording
-) -> Iterator[tuple[int, int, Doubt]]:
+    controls: Sequence[StoredRecord],
+    changes: Sequence[tuple[StoredRecord, AuditModeScope]],
+    before: int,
+    words: Wording,
+) -> Iterator[tuple[int, int, HeadlineCaveat]]:
     """The times in audit mode. If the clock went backwards, each takes the earliest beginning and the latest end."""
     times = [max(control.header.at, number_in(control.body.parameters, "latest")) for control in controls]
     latest = dict(zip((control.id for control in controls), accumulate(times, max), strict=True))
     backwards = accumulate((control.header.at for control in reversed(controls)), min)
     earliest = dict(zip((control.id for control in reversed(controls)), backwards, strict=True))
     for (record, mode), (end, _) in zip(changes, [*changes[1:], (None, None)], strict=False):
-        if mode != AuditMode():
+        if mode != AuditModeScope():
             first, last = earliest[record.id], latest[end.id] if end is not None else before
             text = words(
                 "doubt.audit_mode" if end is not None else "doubt.audit_mode_open",
@@ -216,10 +233,10 @@ def _audit_mode_spans(
                 last=date_of(last) if end is not None else "",
                 assets=_asset_words(mode, words),
             )
-            yield first, last, Doubt(text, ("enforced",))
+            yield first, last, HeadlineCaveat(text, ("enforced",))
 
 
-def _asset_words(mode: AuditMode, words: Wording) -> str:
+def _asset_words(mode: AuditModeScope, words: Wording) -> str:
     named, follows_exception = "", False
     for pattern in map(assets_as_written, mode.patterns[:NAMED_MAX]):
         is_exception = pattern.startswith("!")
@@ -233,7 +250,7 @@ def _asset_words(mode: AuditMode, words: Wording) -> str:
     return words("patterns.both", named=named, others=others) if named and others else named or others
 
 
-def _rule_events(records: Sequence[Stored], past: PastGovernance) -> Iterator[Event]:
+def _rule_events(records: Sequence[StoredRecord], past: GovernanceHistory) -> Iterator[TimelineEvent]:
     owners: dict[str, object] = {}
     for record in records:
         body = record.body
@@ -265,14 +282,14 @@ def _describe_changes(epoch: Epoch, previous: Epoch | None, words: Wording) -> I
 
 
 def _revocation_events(
-    records: Sequence[Stored], past: PastGovernance, since: int, before: int
-) -> Iterator[Event]:
-    against: defaultdict[bytes, list[Stored]] = defaultdict(list)
+    records: Sequence[StoredRecord], past: GovernanceHistory, since: int, before: int
+) -> Iterator[TimelineEvent]:
+    against: defaultdict[bytes, list[StoredRecord]] = defaultdict(list)
     for record in records:
         if record.header.kind in TAKING_BACK and since <= record.header.at < before:
             for subject in record.header.subject:
                 against[subject].append(record)
-    findings = Findings(past, lambda subject: against.get(subject, ()))
+    findings = AdverseRecordFinder(past, lambda subject: against.get(subject, ()))
     for subject, adverse in against.items():
         target = past.find(subject)
         if target is None:

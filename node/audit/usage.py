@@ -10,12 +10,12 @@ from typing import Final
 import msgspec
 
 from comity.node.audit.csv_escaping import MARK, line_of
-from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_sources import READ_MAX, id_of
-from comity.node.audit.signed_folder import ROOTS, Statement, decoded, wrong
+from comity.node.audit.signed_folder import ROOTS, FolderStatement, decoded, wrong
 from comity.node.messages.pooled import PADDED
-from comity.node.store.history import History, Stored
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.node.store.history import HistoryReader, StoredRecord
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.serialization.name_escaping import assets_as_written
 
@@ -23,14 +23,14 @@ LINES: Final = "usage.jsonl"
 CSV: Final = "usage.csv"
 
 
-class Usage(Statement, kw_only=True):
+class UsageStatement(FolderStatement, kw_only=True):
     """The statement about the versions that were made from `since` to before `before`."""
 
     since: int
     before: int
 
 
-class Line(msgspec.Struct, kw_only=True):
+class UsageLine(msgspec.Struct, kw_only=True):
     """The versions of one asset that were made under one credential.
 
     Attributes:
@@ -50,7 +50,7 @@ class Line(msgspec.Struct, kw_only=True):
     def key(self) -> tuple[str, str, str]:
         return self.member, self.credential, self.asset
 
-    def add(self, made: Stored) -> None:
+    def add(self, made: StoredRecord) -> None:
         self.materializations += 1
         if made.body.content.media_type in PADDED and is_for_questions(made.body.asset):
             self.rows = self.size = None
@@ -72,32 +72,32 @@ class Dispute(msgspec.Struct):
     records: dict[str, str]
 
 
-def lines_of(store: History, past: PastGovernance, since: int, before: int) -> list[Line]:
+def lines_of(store: HistoryReader, past: GovernanceHistory, since: int, before: int) -> list[UsageLine]:
     """The versions of a period that a store holds, by member, credential and asset."""
-    lines: dict[tuple[str, str, str], Line] = {}
+    lines: dict[tuple[str, str, str], UsageLine] = {}
     for version in store.between("actuation", since, before):
         if version.header.outcome == "promoted":
             credential = version.body.metering.authority
             key = (version.header.member, credential.hex(), assets_as_written(version.body.asset))
             if key not in lines:
-                lines[key] = Line(
+                lines[key] = UsageLine(
                     member=key[0], credential=key[1], holder=past.holder(credential)[0], asset=key[2]
                 )
             lines[key].add(version)
     return [lines[key] for key in sorted(lines)]
 
 
-def _sheet(lines: list[Line]) -> bytes:
-    rows = (Line.__struct_fields__[:-1], *(line.figures().values() for line in lines))
+def _sheet(lines: list[UsageLine]) -> bytes:
+    rows = (UsageLine.__struct_fields__[:-1], *(line.figures().values() for line in lines))
     return (MARK + "".join(map(line_of, rows))).encode()
 
 
-def write_lines(folder: Path, lines: list[Line]) -> None:
+def write_lines(folder: Path, lines: list[UsageLine]) -> None:
     (folder / CSV).write_bytes(_sheet(lines))
     (folder / LINES).write_bytes(msgspec.json.Encoder().encode_lines(lines))
 
 
-def read_lines(folder: Path, statement: Statement) -> list[Line]:
+def read_lines(folder: Path, statement: FolderStatement) -> list[UsageLine]:
     """The lines of a folder whose statement was verified.
 
     Raises:
@@ -108,7 +108,7 @@ def read_lines(folder: Path, statement: Statement) -> list[Line]:
     if others := statement.files.keys() - {LINES, CSV, ROOTS}:
         raise wrong(f"the usage statement lists an unexpected file: {min(others)}")
     with (folder / LINES).open("rb") as file:
-        lines = [decoded(data, Line, f"line {number} of {LINES}") for number, data in enumerate(file, 1)]
+        lines = [decoded(data, UsageLine, f"line {number} of {LINES}") for number, data in enumerate(file, 1)]
     named = [version for line in lines for version, _ in line.records]
     if len(set(named)) < len(named) or any(line.materializations != len(line.records) for line in lines):
         raise wrong(f"{LINES} lists a version twice, or its counts do not match the versions it lists")
@@ -118,7 +118,7 @@ def read_lines(folder: Path, statement: Statement) -> list[Line]:
 
 
 def disputes(
-    store: History, past: PastGovernance, usage: Usage, lines: list[Line]
+    store: HistoryReader, past: GovernanceHistory, usage: UsageStatement, lines: list[UsageLine]
 ) -> tuple[list[Dispute], int]:
     """The lines that a store contradicts, and the number of versions of which it holds only the request."""
     own = {line.key(): line for line in lines_of(store, past, usage.since, usage.before)}
@@ -142,7 +142,7 @@ def disputes(
 
 
 def _objections(
-    store: History, payer: str, key: tuple[str, str, str], named: dict[str, str], held: dict[str, str]
+    store: HistoryReader, payer: str, key: tuple[str, str, str], named: dict[str, str], held: dict[str, str]
 ) -> Iterator[tuple[str, str]]:
     """Dispute named versions that the payer's line lacks, except others' unheld ones under an unrefused intent."""
     counted = Counter(held.values())
@@ -152,7 +152,9 @@ def _objections(
         counted[intent] += 1
         version, asked = store.find(id_of(version_id)), store.find(id_of(intent))
         if version is not None:
-            is_version = isinstance(version.body, Actuation) and version.header.outcome == "promoted"
+            is_version = (
+                isinstance(version.body, MaterializationRecord) and version.header.outcome == "promoted"
+            )
             misplaced = "this version belongs to a different line or period"
             yield version_id, misplaced if is_version else "this record is not an asset version"
         elif key[0] == payer:
@@ -165,7 +167,7 @@ def _objections(
             yield version_id, "the intent for this version was refused"
 
 
-def _count_requested(intent: Stored, key: tuple[str, str, str]) -> int:
+def _count_requested(intent: StoredRecord, key: tuple[str, str, str]) -> int:
     """The number of versions that an intent asks for in a line."""
     if (intent.header.member, intent.body.credential.hex()) != key[:2]:
         return 0

@@ -12,17 +12,17 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from comity.attestation.logs.notes import Verifier
-from comity.node.audit.log_files import Mark, Stated, bounds, headers_of
-from comity.node.audit.log_verdict import Confirmation, Verdict, Witness
-from comity.node.audit.statement import Audit
+from comity.node.audit.log_files import LogManifest, LogTimestamp, bounds, headers_of
+from comity.node.audit.log_verdict import LogVerdict, WitnessConfirmation, WitnessSummary
+from comity.node.audit.statement import ReportStatement
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import COSIGNED_AHEAD_S, INT_MAX, LATE_S
 from comity.protocol.serialization.toml_values import date_of
 
 
-def read_witnesses(verdict: Verdict, audit: Audit, keyless: Collection[str]) -> None:
+def read_witnesses(verdict: LogVerdict, audit: ReportStatement, keyless: Collection[str]) -> None:
     """Add the keys that have cosigned, and a doubt for each witness that should have."""
-    stated, before, log = audit.log or Stated(), audit.question.before, verdict.logs[-1]
+    stated, before, log = audit.log or LogManifest(), audit.question.before, verdict.logs[-1]
     latest, first, words = audit.made + COSIGNED_AHEAD_S, stated.size - log.size, audit.words
     for name in sorted({mark.witness.name for mark in verdict.marks if mark.witness and mark.at > latest}):
         verdict.doubt(words("doubt.cosigned_ahead", name=name))
@@ -49,12 +49,12 @@ def read_witnesses(verdict: Verdict, audit: Audit, keyless: Collection[str]) -> 
             verdict.doubt(words("doubt.silent", name=name, why=why))
 
 
-def _witnesses(marks: Iterable[Mark]) -> list[Witness]:
-    by_key: dict[Verifier, Witness] = {}
+def _witnesses(marks: Iterable[LogTimestamp]) -> list[WitnessSummary]:
+    by_key: dict[Verifier, WitnessSummary] = {}
     for mark in sorted(marks, key=lambda mark: (mark.place, mark.at)):
         if (key := mark.witness) is not None:
             since = min(mark.at, by_key[key].since) if key in by_key else mark.at
-            by_key[key] = Witness(
+            by_key[key] = WitnessSummary(
                 key.name, mark.member, str(key), since, mark.at, mark.place, confirmed=False
             )
     return list(by_key.values())
@@ -70,9 +70,11 @@ def _members_since(epochs: Sequence[Epoch], at: int) -> set[str]:
     return _members(epochs[first:])
 
 
-def confirm(verdict: Verdict, folder: Path, audit: Audit, named: Sequence[Verifier] = ()) -> None:
+def confirm(
+    verdict: LogVerdict, folder: Path, audit: ReportStatement, named: Sequence[Verifier] = ()
+) -> None:
     """Derive the confirmation from the cosignatures of members, and of the keys that the reader has named."""
-    stated, counted = audit.log or Stated(), defaultdict[str, list[Mark]](list)
+    stated, counted = audit.log or LogManifest(), defaultdict[str, list[LogTimestamp]](list)
     for mark in verdict.marks:
         if name := _counts_as(mark, verdict, audit, named):
             counted[name].append(mark)
@@ -80,7 +82,7 @@ def confirm(verdict: Verdict, folder: Path, audit: Audit, named: Sequence[Verifi
     keys = {str(mark.witness) for mark in marks}
     verdict.witnesses = [replace(witness, confirmed=witness.key in keys) for witness in verdict.witnesses]
     verdict.unwitnessed = stated.size - max((mark.place for mark in marks), default=0)
-    verdict.confirmation = Confirmation(
+    verdict.confirmation = WitnessConfirmation(
         until=_confirmed_until(counted, folder, audit)
         if _covers_period(marks, audit)
         else dict.fromkeys(counted, 0),
@@ -93,7 +95,9 @@ def confirm(verdict: Verdict, folder: Path, audit: Audit, named: Sequence[Verifi
         verdict.coverage.add(f"The report has no cosignature from the witness {key}.")
 
 
-def _counts_as(mark: Mark, verdict: Verdict, audit: Audit, named: Sequence[Verifier]) -> str:
+def _counts_as(
+    mark: LogTimestamp, verdict: LogVerdict, audit: ReportStatement, named: Sequence[Verifier]
+) -> str:
     """The name under which a mark counts; empty if the operator alone could have made it."""
     if mark.witness is None:
         return ""
@@ -106,20 +110,22 @@ def _counts_as(mark: Mark, verdict: Verdict, audit: Audit, named: Sequence[Verif
     return mark.member if mark.member in _members_since(verdict.epochs, mark.at) else ""
 
 
-def _covers_period(marks: Sequence[Mark], audit: Audit) -> bool:
+def _covers_period(marks: Sequence[LogTimestamp], audit: ReportStatement) -> bool:
     """Whether these marks alone show that the headers cover the period. The node can date its own marks at will."""
-    stated = audit.log or Stated()
+    stated = audit.log or LogManifest()
     if not marks or stated.headers is None:
         return False
     begin, end = bounds(marks, audit.question.since, audit.question.before, stated.size)
     return stated.headers[0] <= begin.place and end <= stated.headers[1]
 
 
-def _confirmed_until(counted: dict[str, list[Mark]], folder: Path, audit: Audit) -> dict[str, int]:
+def _confirmed_until(
+    counted: dict[str, list[LogTimestamp]], folder: Path, audit: ReportStatement
+) -> dict[str, int]:
     """By witness: the time of its last cosignature, or the second before the oldest record that this lacks."""
     last = {name: max((mark.place, mark.at) for mark in marks) for name, marks in sorted(counted.items())}
     lacking = dict.fromkeys((place for place, _ in last.values()), INT_MAX)
-    for place, _, header in headers_of(folder, audit.log or Stated()):
+    for place, _, header in headers_of(folder, audit.log or LogManifest()):
         if header is not None:
             lacking |= {end: min(at, header.at) for end, at in lacking.items() if end <= place}
     return {name: max(1, min(at, lacking[place] - 1)) for name, (place, at) in last.items()}

@@ -20,7 +20,7 @@ from importlib.resources import files
 from typing import Any, Final
 
 from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_phrases
-from comity.node.store.history import Heading
+from comity.node.store.history import HeaderSummary
 from comity.protocol.serialization.toml_values import date_of
 
 NEWEST_FORM: Final = 7
@@ -43,7 +43,7 @@ class Wording:
         """Return the display name of a record kind or a column."""
         return self.sections[section].get(code) or code.replace("_", " ")
 
-    def describe_record(self, header: Heading, record: bytes) -> str:
+    def describe_record(self, header: HeaderSummary, record: bytes) -> str:
         """Return a reference to a record, with its kind, ID, and time."""
         kind = self.format_name("kind", header.kind)
         return self("record.dated", kind=kind, id=record.hex(), at=date_of(header.at))

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import typer
 
 from comity import __version__
-from comity.node.cli.terminal.commands import HELP_ALL, Commands
+from comity.node.cli.terminal.commands import HELP_ALL, RootCommandGroup
 
 _BY_FOLDER: Final = {
     "authority": "agent credential key mcp",
@@ -38,7 +38,7 @@ def assembled(names: Collection[str]) -> typer.Typer:
     """`comity` with some of its commands."""
     app = typer.Typer(
         name="comity",
-        cls=Commands,
+        cls=RootCommandGroup,
         help="Enforce data-sharing policies in your pipelines, alone or with partners.",
         epilog=(
             "To get started, run [cyan]comity init clinic.example[/cyan] in your project, using your"

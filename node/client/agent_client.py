@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.node.client.agent_schemas import AgentCredential, AgentDetails, AgentForm, AgentSummary
+from comity.node.client.agent_schemas import AgentCredential, AgentDetails, AgentSummary, ToolCallRequest
 from comity.node.client.connections import NodeAddress
 from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_errors import NodeError
@@ -21,7 +21,7 @@ CALL_S: Final = 8_000.0
 """The timeout of a call: longer than the node waits for a decision, an extract and a query together."""
 
 
-class Cancel:
+class CancellationToken:
     """Cancels one call from another thread. It closes the connection, and the node then stops its work."""
 
     def __init__(self) -> None:
@@ -46,11 +46,11 @@ class Cancel:
 
 
 @dataclass(frozen=True, slots=True)
-class _Cancellable:
+class _CancellableAddress:
     """An address whose connections can be cancelled."""
 
     address: NodeAddress
-    cancel: Cancel
+    cancel: CancellationToken
 
     def connection(self, timeout_s: float) -> http.client.HTTPConnection:
         connection: Any = self.address.connection(timeout_s)
@@ -74,11 +74,11 @@ class AgentClient(DerivedClient):
         """The credentials of an agent of the node's organization, the newest first. `key` is its public key in hex."""
         return self._json(f"/v1/agent-credentials/{key}")
 
-    def call_tool(self, form: AgentForm, cancel: Cancel | None = None) -> dict[str, Any]:
+    def call_tool(self, form: ToolCallRequest, cancel: CancellationToken | None = None) -> dict[str, Any]:
         """Call a tool. The answer has the form that `TOOLS` names for it."""
         patient = AgentClient(self)
         patient.timeout_s = CALL_S
-        patient._address = _Cancellable(self._address, cancel or Cancel())
+        patient._address = _CancellableAddress(self._address, cancel or CancellationToken())
         answer = patient._exchange("POST", "/v1/agent-calls", msgspec.json.encode(form))
         return msgspec.json.decode(answer, type=dict[str, Any])
 

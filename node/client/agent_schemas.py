@@ -50,7 +50,7 @@ class _Arguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pass
 
 
-class Assets(_Arguments, frozen=True):
+class AssetsArguments(_Arguments, frozen=True):
     """List the tables you can query (with columns, classes, owners, and age) and the assets you can write.
 
     Call this tool first. If a column's type is not shown, run `DESCRIBE table` with `query` to get it.
@@ -63,7 +63,7 @@ class Assets(_Arguments, frozen=True):
     ] = ""
 
 
-class Query(_Arguments, frozen=True):
+class QueryArguments(_Arguments, frozen=True):
     """Run a single SELECT on the data you are permitted to read, and return the rows.
 
     The policy may withhold columns and rows. If the outcome is `defer`, a person or a partner must act first, so call
@@ -75,7 +75,7 @@ class Query(_Arguments, frozen=True):
     purpose: _Purpose = ""
 
 
-class Make(_Arguments, frozen=True):
+class MakeArguments(_Arguments, frozen=True):
     """Run a single SELECT like `query`, but store the full result as a new asset version. No rows are returned."""
 
     sql: _Sql
@@ -83,7 +83,7 @@ class Make(_Arguments, frozen=True):
     purpose: _Purpose = ""
 
 
-class Explain(_Arguments, frozen=True):
+class ExplainArguments(_Arguments, frozen=True):
     """Predict the decision on a query, including any unmet requirements and who can satisfy them.
 
     This does not submit a request or read any data. Pass `asset` to explain a `make` call instead.
@@ -94,14 +94,14 @@ class Explain(_Arguments, frozen=True):
     purpose: _Purpose = ""
 
 
-class Wait(_Arguments, frozen=True):
+class WaitArguments(_Arguments, frozen=True):
     """Wait for the decision on a deferred `query` or `make`, then run it. Call again if it is still deferred."""
 
     request: _Request
     seconds: Annotated[int, _doc("Maximum number of seconds to wait.", ge=0, le=600)] = WAIT_S_USUAL
 
 
-class Why(_Arguments, frozen=True):
+class WhyArguments(_Arguments, frozen=True):
     """Show how each member voted, and why, on one of your requests or on the latest version of an asset.
 
     Specify exactly one of `request` and `asset`.
@@ -111,14 +111,14 @@ class Why(_Arguments, frozen=True):
     asset: _Asset = ""
 
 
-class Origins(_Arguments, frozen=True):
+class LineageArguments(_Arguments, frozen=True):
     """Show the assets that an asset was derived from, back to its sources, with who created each and why."""
 
     asset: _Asset
 
 
 @dataclass(frozen=True, slots=True)
-class AgentForm:
+class ToolCallRequest:
     """A tool call."""
 
     tool: str
@@ -155,7 +155,7 @@ ToolOutcome: TypeAlias = Literal["done", "execute", "restrict", "defer", "refuse
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ToolAnswer:
+class ToolResponse:
     """The fields that every tool result has."""
 
     outcome: ToolOutcome = "done"
@@ -182,7 +182,7 @@ class AgentColumn:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ResultAnswer(ToolAnswer):
+class QueryToolResponse(ToolResponse):
     """The result of `query`, `make`, or `wait`."""
 
     columns: list[AgentColumn] = field(default_factory=list[AgentColumn])
@@ -215,7 +215,7 @@ class AgentTable:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AssetsAnswer(ToolAnswer):
+class AssetsToolResponse(ToolResponse):
     """The result of `assets`, or of `explain` for the tables in a statement."""
 
     tables: list[AgentTable] = field(default_factory=list[AgentTable])
@@ -230,14 +230,14 @@ class AssetsAnswer(ToolAnswer):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WhyAnswer(ToolAnswer):
+class WhyToolResponse(ToolResponse):
     """The result of `why`."""
 
     votes: dict[str, str] = field(default_factory=dict[str, str])
 
 
 @dataclass(frozen=True, slots=True)
-class AgentOrigin:
+class AgentLineageEntry:
     """An asset in a lineage, described by its latest version in that lineage."""
 
     asset: str
@@ -250,21 +250,21 @@ class AgentOrigin:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LineageAnswer(ToolAnswer):
+class LineageToolResponse(ToolResponse):
     """The result of `lineage`. The requested asset is listed first."""
 
-    assets: list[AgentOrigin] = field(default_factory=list[AgentOrigin])
+    assets: list[AgentLineageEntry] = field(default_factory=list[AgentLineageEntry])
     cut: bool = False
 
 
-TOOLS: Final[dict[str, tuple[type[_Arguments], type[ToolAnswer]]]] = {
-    "assets": (Assets, AssetsAnswer),
-    "query": (Query, ResultAnswer),
-    "make": (Make, ResultAnswer),
-    "explain": (Explain, AssetsAnswer),
-    "wait": (Wait, ResultAnswer),
-    "why": (Why, WhyAnswer),
-    "lineage": (Origins, LineageAnswer),
+TOOLS: Final[dict[str, tuple[type[_Arguments], type[ToolResponse]]]] = {
+    "assets": (AssetsArguments, AssetsToolResponse),
+    "query": (QueryArguments, QueryToolResponse),
+    "make": (MakeArguments, QueryToolResponse),
+    "explain": (ExplainArguments, AssetsToolResponse),
+    "wait": (WaitArguments, QueryToolResponse),
+    "why": (WhyArguments, WhyToolResponse),
+    "lineage": (LineageArguments, LineageToolResponse),
 }
 
 

@@ -16,21 +16,21 @@ FETCH_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
-class FetchForm:
+class FetchRecordsRequest:
     """The records to fetch from other members, together with their dependencies."""
 
     ids: Annotated[list[str], msgspec.Meta(max_length=FETCHED_MAX)]
     """The record IDs, in hex."""
 
 
-class Fetched(TypedDict):
+class FetchRecordsResponse(TypedDict):
     """The result of fetching records."""
 
     missing: int
     """The number of records that no reachable member has."""
 
 
-class Checkpointed(TypedDict):
+class CheckpointResponse(TypedDict):
     """The result of requesting cosignatures from the witnesses."""
 
     cosigned: list[str]
@@ -54,7 +54,7 @@ class MissingIntent(TypedDict):
     """The first five assets that it would materialize."""
 
 
-class VotesChecked(TypedDict):
+class VoteComparisonResponse(TypedDict):
     """A page of another member's votes, compared with the intents on this node."""
 
     votes: int
@@ -74,12 +74,14 @@ class AuditClient(DerivedClient):
         super().__init__(client)
         self.timeout_s = 2 * FETCH_S
 
-    def votes_checked(self, member: str, since: int, before: int, place: str) -> VotesChecked:
+    def votes_checked(self, member: str, since: int, before: int, place: str) -> VoteComparisonResponse:
         return self._json(f"/v1/members/{member}/votes?since={since}&before={before}&place={place}")
 
-    def checkpoint(self) -> Checkpointed:
-        return self._post("/v1/checkpoints", {}, Checkpointed)
+    def checkpoint(self) -> CheckpointResponse:
+        return self._post("/v1/checkpoints", {}, CheckpointResponse)
 
     def fetch(self, ids: list[str]) -> None:
         for first in range(0, len(ids), FETCHED_MAX):
-            self._post("/v1/fetches", FetchForm(ids[first : first + FETCHED_MAX]), Fetched)
+            self._post(
+                "/v1/fetches", FetchRecordsRequest(ids[first : first + FETCHED_MAX]), FetchRecordsResponse
+            )

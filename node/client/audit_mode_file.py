@@ -25,7 +25,7 @@ _NOT: Final = "!"
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
+class AuditModePatterns:
     """Patterns of whole asset ids. The last one that matches an asset counts; `!` before it ends the observation.
 
     Attributes:
@@ -33,7 +33,7 @@ class Observed:
     """
 
     patterns: tuple[str, ...] = ()
-    wish: Observed | None = None
+    wish: AuditModePatterns | None = None
 
     def covers(self, asset: str) -> bool:
         """Whether an asset is in audit mode. `asset` is a whole id."""
@@ -52,13 +52,15 @@ class Observed:
         others = {rule for rule in self.patterns if not _is_exception(rule)}.difference(named)
         return () if all(map(_is_exception, named)) else named, len(others)
 
-    def in_lower_case(self) -> Observed:
-        return Observed(tuple(map(str.lower, self.patterns)), self.wish and self.wish.in_lower_case())
+    def in_lower_case(self) -> AuditModePatterns:
+        return AuditModePatterns(
+            tuple(map(str.lower, self.patterns)), self.wish and self.wish.in_lower_case()
+        )
 
-    def start(self, pattern: str) -> Observed:
+    def start(self, pattern: str) -> AuditModePatterns:
         return self._with_rule(pattern)
 
-    def end(self, pattern: str) -> Observed:
+    def end(self, pattern: str) -> AuditModePatterns:
         return self._with_rule(_NOT + pattern)
 
     def words(self) -> str:
@@ -75,7 +77,7 @@ class Observed:
             text += between + (f"except {_pattern_of(pattern)}" if _is_exception(pattern) else pattern)
         return text
 
-    def _with_rule(self, rule: str) -> Observed:
+    def _with_rule(self, rule: str) -> AuditModePatterns:
         """The same with a later rule, beside the rules that it changes. Rules without an effect are left out."""
         pattern = _pattern_of(rule)
         rules = [old for old in self.patterns if not pattern_within(_pattern_of(old), pattern)]
@@ -101,7 +103,7 @@ class Observed:
                 not _is_exception(old) and patterns_overlap(old, _pattern_of(new)) for old in kept
             ):
                 kept.append(new)
-        return Observed(tuple(kept))
+        return AuditModePatterns(tuple(kept))
 
 
 def _is_exception(rule: str) -> bool:
@@ -112,18 +114,18 @@ def _pattern_of(rule: str) -> str:
     return rule.removeprefix(_NOT)
 
 
-def read_observed(home: Path) -> Observed:
+def read_observed(home: Path) -> AuditModePatterns:
     """The assets in audit mode; none without the file. An unreadable or malformed file raises `ConfigError`."""
     path = home / OBSERVED_FILE
     try:
         with path.open("rb") as file:
             data = file.read(BYTES_MAX + 1)
     except FileNotFoundError:
-        return Observed()
+        return AuditModePatterns()
     except OSError as exc:
         raise ConfigError(f"Cannot read {path}: {exc.strerror}.") from exc
     try:
-        return Observed(msgspec.json.decode(data, type=tuple[str, ...]))
+        return AuditModePatterns(msgspec.json.decode(data, type=tuple[str, ...]))
     except msgspec.DecodeError as exc:
         raise ConfigError(
             f"{path} is not a valid audit mode file. If you delete it, policies will be enforced on all"

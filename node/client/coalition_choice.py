@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-from comity.node.client.problems import Refused, first_of
+from comity.node.client.problems import RequestRefusedError, first_of
 from comity.protocol.errors import ConfigError
 
 COALITION: Final = "Comity-Coalition"
@@ -20,29 +20,29 @@ COALITIONS_MAX: Final = 64
 DIGITS_MIN: Final = 6
 """The shortest beginning of an id that names a coalition."""
 
-Part: TypeAlias = Literal["member", "left", "succeeded"]
+MembershipStatus: TypeAlias = Literal["member", "left", "succeeded"]
 """The part that an organization has in a coalition. `succeeded`: the home also has the successor of the coalition."""
 
 
-class UndecidedError(Refused, ConfigError):
+class AmbiguousCoalitionError(RequestRefusedError, ConfigError):
     """Several coalitions could be meant."""
 
 
 @dataclass(frozen=True, slots=True)
-class HomeCoalition:
+class CoalitionMembership:
     """One coalition of a home. `coalition` is its id in hex."""
 
     name: str
     coalition: str
-    part: Part = "member"
+    part: MembershipStatus = "member"
 
 
-def present(coalitions: Sequence[HomeCoalition]) -> list[HomeCoalition]:
+def present(coalitions: Sequence[CoalitionMembership]) -> list[CoalitionMembership]:
     """The coalitions that the organization takes part in, or else all."""
     return [entry for entry in coalitions if entry.part == "member"] or list(coalitions)
 
 
-def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalition:
+def chosen(coalitions: Sequence[CoalitionMembership], named: str = "") -> CoalitionMembership:
     """The coalition with a name or an id, or the only one if none is named.
 
     Raises:
@@ -60,7 +60,7 @@ def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalitio
             if coalitions
             else "It has not joined any coalition yet."
         )
-        raise Refused(
+        raise RequestRefusedError(
             UNKNOWN,
             f"This node is not in a coalition named {named!r:.80}. {has}",
             409,
@@ -70,16 +70,16 @@ def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalitio
     if others:
         message = f"More than one coalition matches: {listed([first, *others])}."
         hint = f"Choose one with --coalition NAME or the {COALITION_VARIABLE} environment variable."
-        raise UndecidedError("coalition_missing", message, 409, hint)
+        raise AmbiguousCoalitionError("coalition_missing", message, 409, hint)
     return first
 
 
-def label(entry: HomeCoalition, coalitions: Sequence[HomeCoalition]) -> str:
+def label(entry: CoalitionMembership, coalitions: Sequence[CoalitionMembership]) -> str:
     """The word that chooses a coalition: its name, or the beginning of its id if the name would choose another."""
     alike = present([other for other in coalitions if other.name == entry.name])
     return entry.name if alike == [entry] else entry.coalition[:16]
 
 
-def listed(coalitions: Sequence[HomeCoalition]) -> str:
+def listed(coalitions: Sequence[CoalitionMembership]) -> str:
     words = ((entry.name, label(entry, coalitions)) for entry in coalitions)
     return first_of([name if name == word else f"{word} ({name})" for name, word in words])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, TypeAlias, TypedDict
 
-from comity.node.client.step_schemas import SourcesForm
+from comity.node.client.step_schemas import SourceManifest
 
 if TYPE_CHECKING:
     StatementState: TypeAlias = Literal["counts", "ended", "withdrawn", "does not count"]
@@ -15,10 +15,10 @@ else:
 
 
 @dataclass(frozen=True, slots=True)
-class CodeForm:
+class CodeRequest:
     """The code in a checkout, or the code that an intent refers to."""
 
-    sources: SourcesForm = field(default_factory=SourcesForm)
+    sources: SourceManifest = field(default_factory=SourceManifest)
     """An asset name can be followed by the pattern that matched it and a number, separated by spaces."""
     intent: str = ""
     credential: str = ""
@@ -78,7 +78,7 @@ class AssetCode(TypedDict):
     said: str
 
 
-class CodeLook(AssetCode):
+class AssetCodeDetails(AssetCode):
     """An asset's code, as shown to someone who can sign a statement about it."""
 
     files: list[str] | None

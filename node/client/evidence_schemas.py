@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class ContextForm:
+class StepMeasurement:
     """The measurement of the process that will run the step (docs/spec/evidence.md)."""
 
     python: str
@@ -52,7 +52,7 @@ class ContextForm:
 
 
 @dataclass(frozen=True, slots=True)
-class ChallengesForm:
+class ChallengesRequest:
     """A request for the challenges that a step's evidence must respond to."""
 
     intent: str
@@ -63,7 +63,7 @@ class ChallengesForm:
 
 
 @dataclass(frozen=True, slots=True)
-class Challenged:
+class CoalitionChallenges:
     """The inputs to the evidence binding that the process cannot determine itself, for one of the step's coalitions."""
 
     intent: str
@@ -76,11 +76,11 @@ class Challenged:
 
 
 @dataclass(frozen=True, slots=True)
-class EvidenceForm:
+class EvidenceRequest:
     """New evidence for an intent."""
 
     intent: str
-    context: ContextForm
+    context: StepMeasurement
     challenges: list[str] = field(default_factory=list[str])
     context_key: bytes = b""
     """The Ed25519 key that the attested process uses to sign its outputs."""
@@ -91,7 +91,7 @@ class EvidenceForm:
 
 
 @dataclass(frozen=True, slots=True)
-class EvidenceAnswer:
+class EvidenceResponse:
     """The ID of the attestation that the node has signed."""
 
     attestation: str
@@ -116,3 +116,7 @@ class EvidenceCheck(TypedDict):
     """The boot registers by name. Empty at tier 0."""
     hint: str
     """A suggestion to use `--at`, if the result may depend on the evaluation time."""
+
+
+# Aliases for the names in earlier releases.
+ContextForm = StepMeasurement

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, TypedDict
 
-EndingKind: TypeAlias = Literal[
+ExpiringItemKind: TypeAlias = Literal[
     "certificate",
     "credential",
     "token",
@@ -30,12 +30,12 @@ FREE_BYTES_WARN: Final = 1_024 * 1_048_576
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class ExpiringItem:
     """An item that will expire or has expired, and that has not been revoked or renewed."""
 
     id: str
     """The ID of its record, or a digest of its name and expiration time."""
-    kind: EndingKind
+    kind: ExpiringItemKind
     """The kind of item."""
     name: str
     """The subject, worker, table, data class, or assets that it applies to."""

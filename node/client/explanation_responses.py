@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Any, Literal, NotRequired, TypedDict
 
 from comity.node.client.code_schemas import CodeStatement
-from comity.node.client.responses import DecisionDetails, IntentDetails, Term, WaitingSummary
-from comity.node.client.version_responses import AuthorityMark, VouchedData, WrongVersionDetails
-from comity.protocol.bodies.engine_media_types import Enforced
+from comity.node.client.responses import DecisionDetails, IntentDetails, ReasonEntry, WaitingSummary
+from comity.node.client.version_responses import InvalidatedVersionDetails, LaterProblem, VouchedData
+from comity.protocol.bodies.engine_media_types import EnforcementDetails
 
 # Why
 
@@ -24,11 +24,11 @@ class WorkRecord(TypedDict):
     """`start` or `actuation`."""
     state: str | None
     """The state of a materialization record, such as `promoted` or `staged`. Null for a start."""
-    wrong: WrongVersionDetails | None
+    wrong: InvalidatedVersionDetails | None
     """Why the version is invalidated or tainted, or null if it is not."""
-    marks: list[AuthorityMark]
+    marks: list[LaterProblem]
     """Problems that were discovered later."""
-    discarded: list[Term]
+    discarded: list[ReasonEntry]
     """Why a staged result was not committed."""
     at: int
     """When the record was signed."""
@@ -44,14 +44,14 @@ class WorkRecord(TypedDict):
     """The run that did the work. Empty if this node does not have the start record."""
 
 
-class ReasonDecision(DecisionDetails):
+class ExplainedDecision(DecisionDetails):
     """The decision on an intent."""
 
     quorum: int
     """The number of votes that the decision needed. 0 if this node does not have the epoch."""
 
 
-class WrittenVersion(Enforced):
+class WrittenVersion(EnforcementDetails):
     """A version that was committed under a permit."""
 
     actuation: str
@@ -68,7 +68,7 @@ class WrittenVersion(Enforced):
     """The columns that Comity removed from the step's table. If `columns_unnamed` is absent, these are the columns that
     the permit drops. Empty for a table that Comity only checked.
     """
-    wrong: WrongVersionDetails | None
+    wrong: InvalidatedVersionDetails | None
     """Why the version is invalidated or tainted. Null if it is not."""
 
 
@@ -96,12 +96,12 @@ class CopiedColumn(TypedDict):
     """A human-readable description."""
 
 
-class ReasonIntent(TypedDict):
+class ExplainedIntent(TypedDict):
     """An intent, with the decision and the work that followed."""
 
     intent: IntentDetails
     """The intent."""
-    decision: ReasonDecision | None
+    decision: ExplainedDecision | None
     """The decision that was requested or that the version was created under, or otherwise the latest decision. Null if
     there is none.
     """
@@ -113,7 +113,7 @@ class ReasonIntent(TypedDict):
     """If you specified a column, its classes under the permit."""
     column_copies: list[CopiedColumn]
     """The columns in which the step detected values from classified input columns."""
-    rule_obligations: list[Term]
+    rule_obligations: list[ReasonEntry]
     """The obligations of the rules cited in the permit's votes, as written in those rules."""
     written: list[WrittenVersion]
     """For each asset, the version that you asked about, or otherwise the latest version under the permit."""
@@ -148,7 +148,7 @@ class BridgeRefusal(TypedDict):
     """
 
 
-class Reasons(TypedDict):
+class WhyResponse(TypedDict):
     """The explanation for a run, an asset, an intent, or an intent's result."""
 
     what: str
@@ -165,19 +165,19 @@ class Reasons(TypedDict):
     """The ID of the asset's latest materialization record. Empty if there is none."""
     generation: int
     """The generation of this materialization record."""
-    wrong: WrongVersionDetails | None
+    wrong: InvalidatedVersionDetails | None
     """Why the most recently written version is invalidated or tainted, or null if it is not."""
-    marks: list[AuthorityMark]
+    marks: list[LaterProblem]
     """Problems with the latest version that were discovered after it was created."""
-    barred: list[Term]
+    barred: list[ReasonEntry]
     """Why the latest version cannot currently be read, considering all of its coalitions."""
-    unvouched: list[Term]
+    unvouched: list[ReasonEntry]
     """Why the latest version has no active voucher. Only the member that collects its vouchers has this information."""
     governed: bool | None
     """Whether a policy covers the asset, or null if the name does not refer to an asset."""
     observed: bool
     """Whether the asset is in audit mode, in which policies are not enforced."""
-    intents: list[ReasonIntent]
+    intents: list[ExplainedIntent]
     """Up to 50 of the most recent intents, in step order for a run and newest first otherwise."""
     intents_more: int
     """The number of older intents."""
@@ -202,12 +202,12 @@ class Reasons(TypedDict):
 # Workings of votes
 
 
-class ReasonedTerm(Term):
+class EvaluationFinding(ReasonEntry):
     """A finding from the evaluation."""
 
     mode: str
     """The outcome that the finding leads to."""
-    needs: list[Term]
+    needs: list[ReasonEntry]
     """The unmet requirements."""
 
 
@@ -237,7 +237,7 @@ class MissingRecord(TypedDict):
     """`erased` if this node erased the record, otherwise `not_held`."""
 
 
-class WorkingProblem(TypedDict):
+class TraceProblem(TypedDict):
     """Why this node cannot re-evaluate the vote."""
 
     code: str
@@ -280,7 +280,7 @@ class UsedTicket(TypedDict):
     """When the ticket expires."""
 
 
-class WorkingAuthority(TypedDict):
+class TraceAuthority(TypedDict):
     """The requester's authorization."""
 
     requester: str
@@ -289,11 +289,11 @@ class WorkingAuthority(TypedDict):
     """The credential chain, starting with the requester's credential."""
     ticket: UsedTicket | None
     """The launch ticket. Null if there is none."""
-    problem: ReasonedTerm | None
+    problem: EvaluationFinding | None
     """The problem with the authorization, or null if there is none."""
 
 
-class WorkingEvidence(TypedDict):
+class TraceEvidence(TypedDict):
     """The measurements of the process that runs the step, and their appraisal."""
 
     attestations: list[dict[str, Any]]
@@ -306,11 +306,11 @@ class WorkingEvidence(TypedDict):
     """How fresh the measurements are."""
     lines: list[dict[str, Any]]
     """The checks, each with `check`, the highest `tier` that it allows, its `text`, and whether it is `deciding`."""
-    problem: ReasonedTerm | None
+    problem: EvaluationFinding | None
     """The problem with the measurements. Null if there is none."""
 
 
-class WorkingApproval(TypedDict):
+class TraceApproval(TypedDict):
     """An approval cited in the vote request."""
 
     approval: str
@@ -342,7 +342,7 @@ class AdverseRecord(TypedDict):
     """The IDs of the records that it applies to."""
 
 
-class StruckRecord(TypedDict):
+class InvalidatedRecord(TypedDict):
     """A record that was invalidated by an adverse record."""
 
     record: str
@@ -351,18 +351,18 @@ class StruckRecord(TypedDict):
     """Why the record is invalid."""
 
 
-class WorkingAdverse(TypedDict):
+class TraceAdverseRecords(TypedDict):
     """The adverse records, such as revocations, that affect the intent."""
 
     records: list[AdverseRecord]
     """The adverse records."""
-    struck: list[StruckRecord]
+    struck: list[InvalidatedRecord]
     """The records that they invalidate."""
     more_than_named: bool
     """Whether there are more adverse records than a vote can list."""
 
 
-class JudgedOutcome(TypedDict):
+class EvaluatedOutcome(TypedDict):
     """An outcome for one asset of an intent."""
 
     mode: str
@@ -371,15 +371,15 @@ class JudgedOutcome(TypedDict):
     """The number of partitions that may be materialized."""
     columns: list[str]
     """The columns that may be written."""
-    causes: list[Term]
+    causes: list[ReasonEntry]
     """Why the outcome is not `execute`."""
-    needs: list[Term]
+    needs: list[ReasonEntry]
     """The unmet requirements."""
-    obligations: list[Term]
+    obligations: list[ReasonEntry]
     """The obligations that the step must meet."""
 
 
-class AppliedPolicy(JudgedOutcome):
+class AppliedPolicy(EvaluatedOutcome):
     """The outcome of one policy."""
 
     digest: str
@@ -403,7 +403,7 @@ class WeightPart(TypedDict):
     """This component's weight, in parts per million."""
 
 
-class JudgedWeight(TypedDict):
+class EvaluatedWeight(TypedDict):
     """The weight of an intent."""
 
     ppm: int
@@ -412,12 +412,12 @@ class JudgedWeight(TypedDict):
     """The components of the weight."""
 
 
-class JudgedInput(TypedDict):
+class EvaluatedInput(TypedDict):
     """An input, and whether its lineage is valid. If it is not, the other fields are omitted."""
 
     actuation: str
     """The ID of the input's materialization record."""
-    problem: ReasonedTerm | None
+    problem: EvaluationFinding | None
     """The problem with the lineage. Null if there is none."""
     asset: NotRequired[str]
     """The fully qualified asset ID."""
@@ -448,23 +448,23 @@ class AppliedTransition(TypedDict):
     """When the transition expires."""
 
 
-class JudgementWithoutAdverse(TypedDict, total=False):
+class OutcomeWithoutAdverse(TypedDict, total=False):
     """The comparison with a judgement without adverse records."""
 
-    without_adverse: JudgedOutcome
+    without_adverse: EvaluatedOutcome
     """The outcome if there were no adverse records. Omitted if there are none."""
 
 
-class JudgedClass(JudgementWithoutAdverse):
+class EvaluatedAsset(OutcomeWithoutAdverse):
     """How one asset in an intent was evaluated."""
 
     asset: str
     """The fully qualified asset ID."""
     items: int
     """The number of partitions requested."""
-    outcome: JudgedOutcome
+    outcome: EvaluatedOutcome
     """The outcome."""
-    weight: JudgedWeight
+    weight: EvaluatedWeight
     """The intent's weight, ignoring adverse records."""
     weight_min: int
     """The minimum weight that the policies require, in parts per million."""
@@ -474,7 +474,7 @@ class JudgedClass(JudgementWithoutAdverse):
     """The code authorship and review statements that were taken into account, each with its current state."""
     policies: list[AppliedPolicy]
     """The outcome of each policy."""
-    inputs: list[JudgedInput]
+    inputs: list[EvaluatedInput]
     """The inputs."""
     transitions: list[AppliedTransition]
     """The statements in which owners waived their right to consent or allowed a lower trust tier."""
@@ -484,7 +484,7 @@ class JudgedClass(JudgementWithoutAdverse):
     """The governance state that the result will have."""
 
 
-class ComputedWorking(TypedDict, total=False):
+class ComputedTrace(TypedDict, total=False):
     """The evaluation trace of votes. Missing if this node cannot judge again."""
 
     epoch: int
@@ -495,19 +495,19 @@ class ComputedWorking(TypedDict, total=False):
     """The digest of the evaluation trace. Omitted if this node cannot re-evaluate the vote."""
     relied: int
     """The number of records that the vote request relies on. Omitted if this node cannot re-evaluate the vote."""
-    authority: WorkingAuthority
+    authority: TraceAuthority
     """The requester's authorization. Omitted if this node cannot re-evaluate the vote."""
-    evidence: WorkingEvidence
+    evidence: TraceEvidence
     """The measurements. Omitted if this node cannot re-evaluate the vote."""
-    approvals: list[WorkingApproval]
+    approvals: list[TraceApproval]
     """The approvals. Omitted if this node cannot re-evaluate the vote."""
-    adverse: WorkingAdverse
+    adverse: TraceAdverseRecords
     """The adverse records that affect the intent. Omitted if this node cannot re-evaluate the vote."""
-    classes: list[JudgedClass]
+    classes: list[EvaluatedAsset]
     """The evaluation of each asset. Omitted if this node cannot re-evaluate the vote."""
 
 
-class VoteWorking(ComputedWorking):
+class VoteTrace(ComputedTrace):
     """The evaluation trace for votes that are based on the same records."""
 
     ask: str
@@ -516,7 +516,7 @@ class VoteWorking(ComputedWorking):
     """The time at which the members evaluated the intent."""
     computed: bool
     """Whether this node was able to re-evaluate the votes."""
-    problem: WorkingProblem | None
+    problem: TraceProblem | None
     """Why this node cannot re-evaluate the vote. Null if it can."""
     missing: list[MissingRecord]
     """The records that are missing."""
@@ -524,7 +524,7 @@ class VoteWorking(ComputedWorking):
     """The votes."""
 
 
-class DecisionWorkings(TypedDict):
+class DecisionTraces(TypedDict):
     """How the votes on a decision were reached."""
 
     intent: str
@@ -533,5 +533,5 @@ class DecisionWorkings(TypedDict):
     """The ID of the decision. Empty if there is none."""
     votes_missing: list[str]
     """The IDs of votes that this node does not have."""
-    workings: list[VoteWorking]
+    workings: list[VoteTrace]
     """The evaluation traces. Votes that are based on the same records share one trace."""

@@ -29,7 +29,7 @@ _ELSEWHERE: Final = re.compile(
 """Classes and places of IO managers that write to another service."""
 
 
-class MadeTable(msgspec.Struct, frozen=True):
+class ProjectAsset(msgspec.Struct, frozen=True):
     """An asset that a project makes.
 
     Attributes:

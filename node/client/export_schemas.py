@@ -15,7 +15,7 @@ ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
 """From the strictest. `unplaced`: the asset seems to leave, and has no entry of its own. `unlisted`: its class is
 closed, and its entry has no `keep`. `any`: `keep = ["*"]`. `open`: it is `outgoing`, and its policy is not closed."""
 EXPORT_KINDS: Final[tuple[ExportKind, ...]] = ("unplaced", "unlisted", "listed", "any", "open")
-Reader: TypeAlias = Literal["unknown", "none", "declared", "observed"]
+ReaderStatus: TypeAlias = Literal["unknown", "none", "declared", "observed"]
 """`declared` and `none` come from the asset's own code location. `observed`: a step elsewhere has read the asset."""
 OUTGOING: Final = "outgoing"
 """The data class of exports."""
@@ -91,7 +91,7 @@ class ReturnedColumns:
     """Calls in the step's code that appear to write or upload data directly, such as `to_csv in definitions.py:14`."""
     is_unseen: bool = False
     """Whether the step returned no table."""
-    reader: Reader = "unknown"
+    reader: ReaderStatus = "unknown"
     """What the node knows about the asset's downstream readers. Ignored in requests."""
     warnings: list[str] = field(default_factory=list[str])
     """Warnings for the step's log. Ignored in requests."""
@@ -155,7 +155,7 @@ class ExportState:
 
 
 @dataclass(frozen=True, slots=True)
-class Exports:
+class ExportsResponse:
     """Your organization's exports in one coalition."""
 
     exports: list[ExportState]

@@ -68,7 +68,7 @@ class AuthorityClassEntry(TypedDict):
     """The parent class."""
 
 
-class Departure(TypedDict):
+class DepartureImpact(TypedDict):
     """The effects on your organization if a member leaves, as far as this node knows them."""
 
     member: str
@@ -155,7 +155,7 @@ class PolicyPurpose(TypedDict):
     """The execution modes that the purpose allows."""
 
 
-class PolicyText(TypedDict, total=False):
+class PolicyContent(TypedDict, total=False):
     """The content of a policy. Missing if this node does not hold the policy."""
 
     name: str
@@ -176,7 +176,7 @@ class PolicyText(TypedDict, total=False):
     """The rules, in Cedar."""
 
 
-class PolicyEntry(PolicyText):
+class PolicyEntry(PolicyContent):
     """An active policy."""
 
     digest: str
@@ -409,7 +409,7 @@ class OwnerPolicyEntry(TypedDict):
     """Data classes that no active policy defines."""
 
 
-class TakenRecord(TypedDict):
+class SubmitRecordResponse(TypedDict):
     """The result of submitting a signed record."""
 
     record: str
@@ -422,7 +422,7 @@ class TakenRecord(TypedDict):
     """The members that the node is now sending the record to."""
 
 
-class NamedRecord(TypedDict):
+class RecordMatch(TypedDict):
     """A record whose ID starts with the requested prefix."""
 
     id: str
@@ -450,7 +450,7 @@ class RecordDetails(TypedDict):
     """The signed record."""
 
 
-class OpenedInvitation(TypedDict):
+class InvitationResponse(TypedDict):
     """How an invitee connects to this node."""
 
     via: str
@@ -461,7 +461,7 @@ class OpenedInvitation(TypedDict):
     """The addresses to connect to."""
 
 
-class PageLink(TypedDict):
+class WebUiLink(TypedDict):
     """A single-use sign-in link for the web UI."""
 
     link: str
@@ -472,7 +472,7 @@ class PageLink(TypedDict):
     """The number of seconds for which the link is valid."""
 
 
-class ObservationEntry(TypedDict):
+class AuditModeEntry(TypedDict):
     """One reason for the decision that an asset would have received, and how often it occurred."""
 
     asset: str
@@ -505,7 +505,7 @@ class ObservationEntry(TypedDict):
     """The command for that step. Empty if there is none."""
 
 
-class ObservationGap(TypedDict):
+class AuditModeGap(TypedDict):
     """A period in which the node recorded nothing, because it was down or no assets were in audit mode."""
 
     first: int
@@ -514,7 +514,7 @@ class ObservationGap(TypedDict):
     """When it ended."""
 
 
-class LeftOpen(TypedDict):
+class ClassificationGap(TypedDict):
     """An asset that has unclassified columns, or at which column classes stop propagating."""
 
     asset: str
@@ -525,7 +525,7 @@ class LeftOpen(TypedDict):
     """A human-readable description of the gap."""
 
 
-class ObservationReport(TypedDict):
+class AuditModeReport(TypedDict):
     """The causes that the node recorded for assets in audit mode."""
 
     patterns: list[str]
@@ -534,11 +534,11 @@ class ObservationReport(TypedDict):
     """The number of assets in audit mode that were materialized in this period."""
     ungoverned: list[str]
     """The materialized assets that no policy covers. Enforcement would not affect them."""
-    observations: list[ObservationEntry]
+    observations: list[AuditModeEntry]
     """The reasons for each asset, and how often each would have applied."""
-    gaps: list[ObservationGap]
+    gaps: list[AuditModeGap]
     """The periods in which steps may have run without being observed."""
-    left_open: NotRequired[list[LeftOpen]]
+    left_open: NotRequired[list[ClassificationGap]]
     """The unclassified columns that probably need a class, and the assets at which classes stop propagating."""
     enforced: NotRequired[list[str]]
     """The assets that were materialized in audit mode during this period and are now enforced."""

@@ -12,12 +12,12 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from comity.node.client.step_schemas import StepForm, TermForm
+from comity.node.client.step_schemas import CodedReason, StepRequest
 from comity.protocol.limits import INT_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class GovernedForm:
+class GovernedAssetsResponse:
     """The member that runs the node, and the patterns for the assets that its signed policy covers.
 
     `namespaces` lists the domains with which the member's asset IDs start. `observed` lists the patterns for the assets
@@ -35,7 +35,7 @@ EVERYBODY = "*"
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseForm:
+class ReleaseRequest:
     """A version written by your organization, and the member (or `EVERYBODY`) that would receive a copy."""
 
     actuation: str
@@ -46,7 +46,7 @@ class ReleaseForm:
     """Whether the file to be copied is sealed. If not, a version that the policy seals is not copied."""
 
 
-def copy_codes(causes: Iterable[TermForm]) -> list[str]:
+def copy_codes(causes: Iterable[CodedReason]) -> list[str]:
     """The codes of a refused copy. One of them begins with `copy_`, which tells it from a refused step."""
     codes = {cause.code for cause in causes}
     return sorted(codes if any(code.startswith("copy_") for code in codes) else {*codes, "copy_undecided"})
@@ -62,7 +62,7 @@ class ApprovedCopy:
 
 
 @dataclass(frozen=True, slots=True)
-class KeptResults:
+class RetainedVersions:
     """The versions of one partition that a store retains because a release requires approval of each version.
 
     `version` is the latest version's ID. `digests` identifies the versions that are waiting or were most recently
@@ -77,7 +77,7 @@ class KeptResults:
 
 
 @dataclass(frozen=True, slots=True)
-class OldVersion:
+class OutOfDateVersion:
     """One of your organization's versions that is out of date because of a withdrawal.
 
     `is_deleted` is true if its deletion from the requested location was recorded. `may_be_replaced` is true if its
@@ -97,7 +97,7 @@ class OldVersion:
 
 
 @dataclass(frozen=True, slots=True)
-class DeletionForm:
+class DeletionRequest:
     """A report that a store deleted `files` files of an out-of-date version and has none left in that location."""
 
     actuation: str
@@ -106,14 +106,14 @@ class DeletionForm:
 
 
 @dataclass(frozen=True, slots=True)
-class DeletionAnswer:
+class DeletionResponse:
     """The IDs of the new records, one per coalition. Empty if there was nothing new to record."""
 
     records: list[str]
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseAnswer:
+class ReleaseResponse:
     """Whether the member may receive the copy now.
 
     `approvals` lists the authority classes whose approval the policy requires, whether or not they have approved.
@@ -126,17 +126,17 @@ class ReleaseAnswer:
     allowed: bool
     approvals: list[str] = field(default_factory=list[str])
     withheld: list[str] = field(default_factory=list[str])
-    causes: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
     record: str = ""
     sidecar: str = ""
     kept: list[str] | None = None
     each_version: bool = False
     """Whether this specific version must be approved before it is copied."""
-    old: OldVersion | None = None
+    old: OutOfDateVersion | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class DraftForm:
+class DraftPolicies:
     """Draft policies and a draft taxonomy, which replace the active ones during the evaluation."""
 
     policies: list[str]
@@ -146,18 +146,18 @@ class DraftForm:
 
 
 @dataclass(frozen=True, slots=True)
-class StepTrialForm:
+class StepTrialRequest:
     """A step to explain under draft policies."""
 
-    draft: DraftForm
-    step: StepForm
+    draft: DraftPolicies
+    step: StepRequest
 
 
 @dataclass(frozen=True, slots=True)
-class DecisionTrialForm:
+class DecisionTrialRequest:
     """The past decisions to re-evaluate under draft policies, from `since` up to `before`."""
 
-    draft: DraftForm
+    draft: DraftPolicies
     since: int = 0
     """The start of the period, in Unix seconds."""
     before: str = ""
@@ -165,7 +165,7 @@ class DecisionTrialForm:
 
 
 @dataclass(frozen=True, slots=True)
-class OtherDecision:
+class ChangedDecision:
     """An output for which a past decision would have been different."""
 
     decision: str
@@ -178,9 +178,9 @@ class OtherDecision:
     """The outcome that was voted, such as `execute`."""
     foreseen: str
     """The outcome under the draft, or `ungoverned` if the draft covers nothing that the step reads or writes."""
-    causes: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
     """Causes and obligations that the draft adds."""
-    causes_gone: list[TermForm] = field(default_factory=list[TermForm])
+    causes_gone: list[CodedReason] = field(default_factory=list[CodedReason])
     """Causes and obligations that the draft removes."""
     columns_lost: list[str] = field(default_factory=list[str])
     """Columns that only the draft withholds."""
@@ -189,7 +189,7 @@ class OtherDecision:
 
 
 @dataclass(frozen=True, slots=True)
-class UnjudgedDecision:
+class UnevaluatedDecision:
     """A past decision that this node cannot re-evaluate."""
 
     decision: str
@@ -211,12 +211,12 @@ class OutdatedAsset:
 
 
 @dataclass(frozen=True, slots=True)
-class DecisionTrialAnswer:
+class DecisionTrialResponse:
     """A page of re-evaluated past decisions."""
 
     judged: int
-    others: list[OtherDecision] = field(default_factory=list[OtherDecision])
-    unjudged: list[UnjudgedDecision] = field(default_factory=list[UnjudgedDecision])
+    others: list[ChangedDecision] = field(default_factory=list[ChangedDecision])
+    unjudged: list[UnevaluatedDecision] = field(default_factory=list[UnevaluatedDecision])
     next: str = ""
     """The cursor for the next page. Empty on the last page."""
     outdated: list[OutdatedAsset] = field(default_factory=list[OutdatedAsset])
@@ -224,7 +224,7 @@ class DecisionTrialAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class ProposalForm:
+class ProposalRequest:
     """A base64-encoded draft epoch, with the signatures collected so far.
 
     `records` contains the policies and taxonomy that it references, and the certificates of new members. `until` is
@@ -238,7 +238,7 @@ class ProposalForm:
 
 
 @dataclass(frozen=True, slots=True)
-class InvitationForm:
+class InvitationRequest:
     """An invitation that `comity coalition invite` is waiting on in the node directory."""
 
     key: str
@@ -250,8 +250,14 @@ class InvitationForm:
 
 
 @dataclass(frozen=True, slots=True)
-class DeclineForm:
+class ProposalWithdrawalRequest:
     """The ID of a proposal to withdraw, or to decline if another member proposed it."""
 
     draft: str
     reason: str = ""
+
+
+# Aliases for the names in earlier releases.
+GovernedForm = GovernedAssetsResponse
+ReleaseAnswer = ReleaseResponse
+ReleaseForm = ReleaseRequest

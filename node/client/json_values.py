@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 if TYPE_CHECKING:
-    from comity.node.client.responses import ConsideredWay, PermittedPart, Term
-    from comity.node.client.step_schemas import PermittedOutput, TermForm, WayTried
+    from comity.node.client.responses import ExecutionModeEntry, PermittedPart, ReasonEntry
+    from comity.node.client.step_schemas import CodedReason, ExecutionModePrediction, PermittedOutput
 
 
 def plain(value: object) -> Any:
@@ -31,8 +31,8 @@ def plain(value: object) -> Any:
             return value
 
 
-plain_term: Final[Callable[[TermForm], Term]] = msgspec.to_builtins
-plain_way: Final[Callable[[WayTried], ConsideredWay]] = msgspec.to_builtins
+plain_term: Final[Callable[[CodedReason], ReasonEntry]] = msgspec.to_builtins
+plain_way: Final[Callable[[ExecutionModePrediction], ExecutionModeEntry]] = msgspec.to_builtins
 
 
 def plain_output(output: PermittedOutput) -> PermittedPart:

@@ -12,13 +12,13 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sealing import Heading
+from comity.protocol.exchange.sealing import SealedFileHeader
 
-Keys: TypeAlias = dict[Heading, bytes]
+KeysByHeader: TypeAlias = dict[SealedFileHeader, bytes]
 """The key for each heading that a file may have."""
 
 _INFO: Final = b"comity keys v1"
-_Pairs: TypeAlias = list[tuple[Heading, bytes]]
+_Pairs: TypeAlias = list[tuple[SealedFileHeader, bytes]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Recipient:
 
 
 @dataclass(frozen=True, slots=True)
-class KeysForm:
+class KeysRequest:
     """A request for the keys to a permitted step's inputs, or to one of your own versions that a check reads."""
 
     recipient: Recipient
@@ -52,7 +52,7 @@ class KeysForm:
 
 
 @dataclass(frozen=True, slots=True)
-class KeysAnswer:
+class KeysResponse:
     """The keys that were provided. The writer's node has recorded each key release on disk."""
 
     wrapped: list[bytes] = field(default_factory=list[bytes], repr=False)
@@ -89,7 +89,7 @@ def _suite() -> Any:
     return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 
-def wrap(keys: Keys, recipient: bytes) -> bytes:
+def wrap(keys: KeysByHeader, recipient: bytes) -> bytes:
     """Encrypt keys for the process that has the private half of a public key.
 
     Raises:
@@ -104,7 +104,7 @@ def wrap(keys: Keys, recipient: bytes) -> bytes:
         raise ConfigError("The recipient key is not a valid X25519 key.") from None
 
 
-class Unwrapper:
+class KeyUnwrapper:
     """A fresh private key, which never leaves its process. Raises: ConfigError: as `ciphers`."""
 
     def __init__(self) -> None:
@@ -114,7 +114,7 @@ class Unwrapper:
         self._private = X25519PrivateKey.generate()
         self.public = self._private.public_key().public_bytes_raw()
 
-    def unwrap(self, wrapped: bytes) -> Keys:
+    def unwrap(self, wrapped: bytes) -> KeysByHeader:
         """Raises: ConfigError: the keys were wrapped for another process, or were changed."""
         from cryptography.exceptions import InvalidTag
 

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from comity.node.client.step_schemas import (
-    ContextForm,
-    ExplainAnswer,
-    InputForm,
-    OutputForm,
-    SourcesForm,
-    StepAnswer,
+    ExplainResponse,
+    InputSpec,
+    OutputSpec,
+    SourceManifest,
+    StepMeasurement,
+    StepResponse,
 )
 
 LAUNCHED_STEPS_MAX: Final = 256
@@ -32,19 +32,19 @@ _NAMESPACE: Final = uuid.uuid5(uuid.NAMESPACE_URL, "urn:comity:continued-run")
 
 
 @dataclass(frozen=True, slots=True)
-class LaunchedStep:
+class LaunchStepSpec:
     """A step in a run to be launched, with the `StepForm` fields that differ between the run's steps."""
 
     step: str
-    outputs: list[OutputForm]
-    inputs: list[InputForm] = field(default_factory=list[InputForm])
+    outputs: list[OutputSpec]
+    inputs: list[InputSpec] = field(default_factory=list[InputSpec])
     together: bool = False
     purpose: str = ""
     """The step's purpose, if it differs from the run's."""
 
 
 @dataclass(frozen=True, slots=True)
-class LaunchForm:
+class LaunchRequest:
     """A run to be launched.
 
     `steps` lists the steps whose inputs all exist. The node submits their intents now, and reuses them when the steps
@@ -56,14 +56,14 @@ class LaunchForm:
     run: str
     job: str
     code: str
-    steps: list[LaunchedStep]
-    later: list[LaunchedStep] = field(default_factory=list[LaunchedStep])
+    steps: list[LaunchStepSpec]
+    later: list[LaunchStepSpec] = field(default_factory=list[LaunchStepSpec])
     location: str = ""
     revision: str = ""
     purpose: str = ""
     credential: str = ""
     ticket: str = ""
-    context: ContextForm | None = None
+    context: StepMeasurement | None = None
     continues: str = ""
     resumes: list[str] = field(default_factory=list[str])
     configuration: str = ""
@@ -77,24 +77,24 @@ class LaunchForm:
     that the run has ended.
     """
     wait_s: float = 0.0
-    sources: SourcesForm | None = None
+    sources: SourceManifest | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class LaunchAnswer:
+class LaunchResponse:
     """The status of a run's `steps` and `later` steps, in the same order as in the request.
 
     `held_already` is another run that is waiting for the same work. It is set only for a recurring run, which must then
     not be held too.
     """
 
-    steps: list[StepAnswer]
-    later: list[ExplainAnswer] = field(default_factory=list[ExplainAnswer])
+    steps: list[StepResponse]
+    later: list[ExplainResponse] = field(default_factory=list[ExplainResponse])
     held_already: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class RunStanding:
+class HeldRunStatus:
     """The status of a run that has not been launched yet.
 
     `standing` is one of the following:
@@ -108,7 +108,7 @@ class RunStanding:
 
     run: str
     standing: Literal["waits", "decided", "ready", "withdrawn", "unknown"]
-    steps: dict[str, StepAnswer] = field(default_factory=dict[str, StepAnswer])
+    steps: dict[str, StepResponse] = field(default_factory=dict[str, StepResponse])
     """The steps, keyed by name. A step that cannot be submitted yet has no intent, and its causes explain why."""
     ticket: str = ""
     """The base64-encoded launch ticket that a person signed while the run was held. Resubmit the run with this ticket.
@@ -116,21 +116,21 @@ class RunStanding:
 
 
 @dataclass(frozen=True, slots=True)
-class StandingsForm:
+class RunStatusRequest:
     """The held runs to look up, at most `RUNS_ASKED_MAX`."""
 
     runs: list[str]
 
 
 @dataclass(frozen=True, slots=True)
-class EndedRunForm:
+class AbandonRunRequest:
     """A held run that will not continue, because it was canceled or held for too long."""
 
     run: str
 
 
 @dataclass(frozen=True, slots=True)
-class EndedRunAnswer:
+class AbandonRunResponse:
     """The intents that were withdrawn with the run because no other run is waiting for them."""
 
     withdrawn: list[str]
@@ -144,3 +144,13 @@ def continuation_of(run: str, part: int = 0) -> str:
 def continues(run: str, first: str) -> bool:
     """Whether a run replaces another run."""
     return any(continuation_of(first, part) == run for part in range(CONTINUATIONS_MAX))
+
+
+# Aliases for the names in earlier releases.
+EndedRunAnswer = AbandonRunResponse
+EndedRunForm = AbandonRunRequest
+LaunchAnswer = LaunchResponse
+LaunchForm = LaunchRequest
+LaunchedStep = LaunchStepSpec
+RunStanding = HeldRunStatus
+StandingsForm = RunStatusRequest

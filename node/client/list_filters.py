@@ -16,7 +16,7 @@ LIMIT_MAX: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class ListFilter:
     """The wanted entries. Empty fields choose nothing.
 
     Attributes:
@@ -48,7 +48,7 @@ class Selection:
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class ListPage:
     """One page of a list.
 
     Attributes:

@@ -34,10 +34,10 @@ from comity.node.client.connections import (
 from comity.node.client.local_node import LocalNode, local_node_at
 from comity.node.client.node_errors import (
     HINTS,
-    AnswerInvalidError,
-    FormInvalidError,
+    InvalidRequestError,
+    InvalidResponseError,
+    InvalidTokenError,
     NodeNotRunningError,
-    TokenWrongError,
     error_of_answer,
 )
 from comity.node.os_utils.process_lock import how_to_stop
@@ -45,52 +45,52 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.code_schemas import CodeForm, CodeLook, CodeStatement
+    from comity.node.client.code_schemas import AssetCodeDetails, CodeRequest, CodeStatement
     from comity.node.client.column_schemas import ComparedColumns, ContactColumns
-    from comity.node.client.expiry_schemas import Ending
-    from comity.node.client.explanation_responses import DecisionWorkings, Reasons
-    from comity.node.client.export_schemas import Exports, ReturnedColumns
+    from comity.node.client.expiry_schemas import ExpiringItem
+    from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
+    from comity.node.client.export_schemas import ExportsResponse, ReturnedColumns
     from comity.node.client.governance_responses import (
+        AuditModeReport,
         Coalition,
         CredentialEntry,
-        Departure,
+        DepartureImpact,
         EpochProposal,
-        NamedRecord,
-        ObservationReport,
-        OpenedInvitation,
+        InvitationResponse,
         OwnerPolicyEntry,
-        PageLink,
         RecordDetails,
+        RecordMatch,
         ReleaseEntry,
         RevocationEntry,
-        TakenRecord,
+        SubmitRecordResponse,
         TransitionEntry,
+        WebUiLink,
     )
     from comity.node.client.governance_schemas import (
-        DecisionTrialAnswer,
-        DecisionTrialForm,
-        DeclineForm,
-        DeletionAnswer,
-        DeletionForm,
-        DraftForm,
-        GovernedForm,
-        InvitationForm,
-        KeptResults,
-        OldVersion,
-        ProposalForm,
-        ReleaseAnswer,
-        ReleaseForm,
+        DecisionTrialRequest,
+        DecisionTrialResponse,
+        DeletionRequest,
+        DeletionResponse,
+        DraftPolicies,
+        GovernedAssetsResponse,
+        InvitationRequest,
+        OutOfDateVersion,
+        ProposalRequest,
+        ProposalWithdrawalRequest,
+        ReleaseRequest,
+        ReleaseResponse,
+        RetainedVersions,
     )
-    from comity.node.client.key_transport import KeysAnswer, KeysForm, SealedVersions
+    from comity.node.client.key_transport import KeysRequest, KeysResponse, SealedVersions
     from comity.node.client.launch_schemas import (
-        EndedRunAnswer,
-        EndedRunForm,
-        LaunchAnswer,
-        LaunchForm,
-        RunStanding,
-        StandingsForm,
+        AbandonRunRequest,
+        AbandonRunResponse,
+        HeldRunStatus,
+        LaunchRequest,
+        LaunchResponse,
+        RunStatusRequest,
     )
-    from comity.node.client.list_filters import Listed, Selection
+    from comity.node.client.list_filters import ListFilter, ListPage
     from comity.node.client.responses import (
         DecisionDetails,
         DecisionSummary,
@@ -99,38 +99,38 @@ if TYPE_CHECKING:
         NodeStatus,
         WaitingIntent,
     )
-    from comity.node.client.result_preview_schemas import LookPart, ResultDetails
+    from comity.node.client.result_preview_schemas import ResultDetails, ResultPreviewSection
     from comity.node.client.step_schemas import (
-        ActuationAnswer,
-        ActuationForm,
-        CheckAnswer,
-        CheckForm,
-        DiscardAnswer,
-        DiscardForm,
-        ExplainAnswer,
-        FailureAnswer,
-        FailureForm,
-        GovernanceForm,
+        CheckRequest,
+        CheckResponse,
+        DiscardRequest,
+        DiscardResponse,
+        ExplainResponse,
+        FailureRequest,
+        FailureResponse,
+        GovernanceSummary,
+        MaterializationRequest,
+        MaterializationResponse,
         PartnerAsset,
-        PublishedForm,
-        ReadAnswer,
-        ReadForm,
-        RefusalAnswer,
-        RefusalForm,
-        StartAnswer,
-        StartForm,
-        StepAnswer,
-        StepForm,
-        TableReadAnswer,
-        TableReadForm,
-        VerificationAnswer,
-        VerificationForm,
-        WithdrawalAnswer,
-        WithdrawalForm,
+        PublicationRequest,
+        ReadRequest,
+        ReadResponse,
+        RefusalRequest,
+        RefusalResponse,
+        StartRequest,
+        StartResponse,
+        StepRequest,
+        StepResponse,
+        TableReadRequest,
+        TableReadResponse,
+        VerificationRequest,
+        VerificationResponse,
+        WithdrawalRequest,
+        WithdrawalResponse,
     )
     from comity.node.client.version_responses import (
-        AssetsMade,
         AssetUses,
+        DerivedAssetsResponse,
         Lineage,
         PartitionList,
         VersionReports,
@@ -263,18 +263,18 @@ class NodeClient:
 
     # Bridge
 
-    def submit_step(self, form: StepForm) -> StepAnswer:
+    def submit_step(self, form: StepRequest) -> StepResponse:
         """Submit a step's intent, or reuse a matching one. Wait up to `form.wait_s` seconds for a decision."""
-        from comity.node.client.step_schemas import StepAnswer
+        from comity.node.client.step_schemas import StepResponse
 
-        return self._post("/v1/steps", form, StepAnswer, wait_s=form.wait_s)
+        return self._post("/v1/steps", form, StepResponse, wait_s=form.wait_s)
 
-    def step(self, intent: str, wait_s: float = 0.0) -> StepAnswer:
+    def step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
         """Get an intent's status, waiting up to `wait_s` seconds for the step to be able to proceed or to end."""
-        from comity.node.client.step_schemas import StepAnswer
+        from comity.node.client.step_schemas import StepResponse
 
         query = f"?wait_s={wait_s:g}" if wait_s else ""
-        return self._get(f"/v1/steps/{_quoted(intent)}{query}", StepAnswer, wait_s=wait_s)
+        return self._get(f"/v1/steps/{_quoted(intent)}{query}", StepResponse, wait_s=wait_s)
 
     def compared_columns(self, intent: str) -> ComparedColumns:
         """Get the classified columns of a permitted step's inputs."""
@@ -294,99 +294,99 @@ class NodeClient:
 
         return self._post("/v1/returned-columns", form, ReturnedColumns)
 
-    def endings(self) -> list[Ending]:
+    def endings(self) -> list[ExpiringItem]:
         """List your organization's certificates, credentials, and other expiring items that were not renewed."""
-        from comity.node.client.expiry_schemas import Ending
+        from comity.node.client.expiry_schemas import ExpiringItem
 
-        return self._get("/v1/endings", list[Ending])
+        return self._get("/v1/endings", list[ExpiringItem])
 
-    def exports(self) -> Exports:
+    def exports(self) -> ExportsResponse:
         """List your organization's exports with their kept, masked, withheld, and undecided columns."""
-        from comity.node.client.export_schemas import Exports
+        from comity.node.client.export_schemas import ExportsResponse
 
-        return self._get("/v1/exports", Exports)
+        return self._get("/v1/exports", ExportsResponse)
 
-    def read(self, form: ReadForm) -> ReadAnswer:
+    def read(self, form: ReadRequest) -> ReadResponse:
         """Have the node verify an input's bytes before you deserialize them."""
-        from comity.node.client.step_schemas import ReadAnswer
+        from comity.node.client.step_schemas import ReadResponse
 
-        return self._post("/v1/reads", replace(form, knows_salts=True), ReadAnswer)
+        return self._post("/v1/reads", replace(form, knows_salts=True), ReadResponse)
 
-    def launch(self, form: LaunchForm) -> LaunchAnswer:
+    def launch(self, form: LaunchRequest) -> LaunchResponse:
         """Request decisions on a run's steps before launching it, waiting up to `form.wait_s` seconds."""
-        from comity.node.client.launch_schemas import LaunchAnswer
+        from comity.node.client.launch_schemas import LaunchResponse
 
-        return self._post("/v1/launches", form, LaunchAnswer, wait_s=form.wait_s)
+        return self._post("/v1/launches", form, LaunchResponse, wait_s=form.wait_s)
 
-    def standings(self, form: StandingsForm) -> list[RunStanding]:
+    def standings(self, form: RunStatusRequest) -> list[HeldRunStatus]:
         """Get the status of held runs."""
-        from comity.node.client.launch_schemas import RunStanding
+        from comity.node.client.launch_schemas import HeldRunStatus
 
-        return self._post("/v1/launches/standings", form, list[RunStanding])
+        return self._post("/v1/launches/standings", form, list[HeldRunStatus])
 
     def held_runs(self) -> list[str]:
         """List the runs that the node is tracking as held, up to `RUNS_ASKED_MAX`."""
         return self._get("/v1/launches/held", list[str])
 
-    def end_run(self, form: EndedRunForm) -> EndedRunAnswer:
+    def end_run(self, form: AbandonRunRequest) -> AbandonRunResponse:
         """Tell the node that a held run will not continue. Return the intents that were withdrawn with it."""
-        from comity.node.client.launch_schemas import EndedRunAnswer
+        from comity.node.client.launch_schemas import AbandonRunResponse
 
-        return self._post("/v1/launches/ended", form, EndedRunAnswer)
+        return self._post("/v1/launches/ended", form, AbandonRunResponse)
 
-    def start(self, form: StartForm) -> StartAnswer:
+    def start(self, form: StartRequest) -> StartResponse:
         """Start work on an output. Raise `NotPermittedError` if the permit no longer allows it."""
-        from comity.node.client.step_schemas import StartAnswer
+        from comity.node.client.step_schemas import StartResponse
 
-        return self._post("/v1/starts", form, StartAnswer)
+        return self._post("/v1/starts", form, StartResponse)
 
-    def actuate(self, form: ActuationForm) -> ActuationAnswer:
+    def actuate(self, form: MaterializationRequest) -> MaterializationResponse:
         """Record a materialized output. The response contains the sidecar to store next to it."""
-        from comity.node.client.step_schemas import ActuationAnswer
+        from comity.node.client.step_schemas import MaterializationResponse
 
-        return self._post("/v1/actuations", form, ActuationAnswer)
+        return self._post("/v1/actuations", form, MaterializationResponse)
 
-    def discard(self, form: DiscardForm) -> DiscardAnswer:
+    def discard(self, form: DiscardRequest) -> DiscardResponse:
         """Record that a staged result was discarded, and why."""
-        from comity.node.client.step_schemas import DiscardAnswer
+        from comity.node.client.step_schemas import DiscardResponse
 
-        return self._post("/v1/discards", form, DiscardAnswer)
+        return self._post("/v1/discards", form, DiscardResponse)
 
-    def check(self, form: CheckForm) -> CheckAnswer:
+    def check(self, form: CheckRequest) -> CheckResponse:
         """Record the result of a check on a version."""
-        from comity.node.client.step_schemas import CheckAnswer
+        from comity.node.client.step_schemas import CheckResponse
 
-        return self._post("/v1/checks", form, CheckAnswer)
+        return self._post("/v1/checks", form, CheckResponse)
 
-    def published(self, form: PublishedForm) -> GovernanceForm:
+    def published(self, form: PublicationRequest) -> GovernanceSummary:
         """Record that a version is being copied to partners, and return its governance state."""
-        from comity.node.client.step_schemas import GovernanceForm
+        from comity.node.client.step_schemas import GovernanceSummary
 
-        return self._post("/v1/publications", form, GovernanceForm)
+        return self._post("/v1/publications", form, GovernanceSummary)
 
-    def refused(self, form: RefusalForm) -> RefusalAnswer:
+    def refused(self, form: RefusalRequest) -> RefusalResponse:
         """Report why the pipeline integration refused a step without a vote, so that `why` can show it."""
-        from comity.node.client.step_schemas import RefusalAnswer
+        from comity.node.client.step_schemas import RefusalResponse
 
-        return self._post("/v1/refusals", form, RefusalAnswer)
+        return self._post("/v1/refusals", form, RefusalResponse)
 
-    def table_read(self, form: TableReadForm) -> TableReadAnswer:
+    def table_read(self, form: TableReadRequest) -> TableReadResponse:
         """Find the governed assets stored in a table that a step reads without declaring it."""
-        from comity.node.client.step_schemas import TableReadAnswer
+        from comity.node.client.step_schemas import TableReadResponse
 
-        return self._post("/v1/table-reads", form, TableReadAnswer)
+        return self._post("/v1/table-reads", form, TableReadResponse)
 
-    def failed(self, form: FailureForm) -> FailureAnswer:
+    def failed(self, form: FailureRequest) -> FailureResponse:
         """Report that a step failed without a result, for OpenLineage."""
-        from comity.node.client.step_schemas import FailureAnswer
+        from comity.node.client.step_schemas import FailureResponse
 
-        return self._post("/v1/failures", form, FailureAnswer)
+        return self._post("/v1/failures", form, FailureResponse)
 
-    def keys(self, form: KeysForm) -> KeysAnswer:
+    def keys(self, form: KeysRequest) -> KeysResponse:
         """Get the keys for sealed inputs. The node requests them from the members that wrote the inputs."""
-        from comity.node.client.key_transport import KeysAnswer
+        from comity.node.client.key_transport import KeysResponse
 
-        return self._post("/v1/keys", form, KeysAnswer, KEYS_S)
+        return self._post("/v1/keys", form, KeysResponse, KEYS_S)
 
     def sealed_versions(self, versions: list[str]) -> SealedVersions:
         """Check which of the given versions from your organization must be sealed."""
@@ -394,51 +394,51 @@ class NodeClient:
 
         return self._post("/v1/sealed-versions", SealedVersions(versions), SealedVersions)
 
-    def releasable(self, form: ReleaseForm) -> ReleaseAnswer:
+    def releasable(self, form: ReleaseRequest) -> ReleaseResponse:
         """Check whether the policy allows a member to receive a copy of one of your organization's versions."""
-        from comity.node.client.governance_schemas import ReleaseAnswer
+        from comity.node.client.governance_schemas import ReleaseResponse
 
-        return self._post("/v1/releases", form, ReleaseAnswer)
+        return self._post("/v1/releases", form, ReleaseResponse)
 
-    def kept_results(self) -> list[KeptResults]:
+    def kept_results(self) -> list[RetainedVersions]:
         """List the versions that stores must retain for per-version approval, and those that are approved."""
-        from comity.node.client.governance_schemas import KeptResults
+        from comity.node.client.governance_schemas import RetainedVersions
 
-        return self._get("/v1/kept-results", list[KeptResults])
+        return self._get("/v1/kept-results", list[RetainedVersions])
 
-    def out_of_date(self, place: Literal["exchange", "store"]) -> list[OldVersion]:
+    def out_of_date(self, place: Literal["exchange", "store"]) -> list[OutOfDateVersion]:
         """List your out-of-date versions. For the exchange, list only those whose copies must be deleted."""
-        from comity.node.client.governance_schemas import OldVersion
+        from comity.node.client.governance_schemas import OutOfDateVersion
 
-        old: list[OldVersion] = []
+        old: list[OutOfDateVersion] = []
         while page := self._get(
-            f"/v1/out-of-date?place={place}&after={old[-1].actuation if old else ''}", list[OldVersion]
+            f"/v1/out-of-date?place={place}&after={old[-1].actuation if old else ''}", list[OutOfDateVersion]
         ):
             old += page
         return old
 
-    def deleted(self, form: DeletionForm) -> DeletionAnswer:
+    def deleted(self, form: DeletionRequest) -> DeletionResponse:
         """Have the node sign a record stating that a store has no files left for an out-of-date version."""
-        from comity.node.client.governance_schemas import DeletionAnswer
+        from comity.node.client.governance_schemas import DeletionResponse
 
-        return self._post("/v1/deletions", form, DeletionAnswer)
+        return self._post("/v1/deletions", form, DeletionResponse)
 
-    def explain(self, form: StepForm, tier: int | None = None) -> ExplainAnswer:
+    def explain(self, form: StepRequest, tier: int | None = None) -> ExplainResponse:
         """Predict the decision on a step without submitting it.
 
         `tier` is the trust tier to assume, from 0 to 3. If it is None, the node uses the tier of the request's context
         or, if there is none, the tier of a governed step.
         """
-        from comity.node.client.step_schemas import ExplainAnswer
+        from comity.node.client.step_schemas import ExplainResponse
 
         query = "" if tier is None else f"?tier={tier}"
-        return self._post(f"/v1/explanations{query}", form, ExplainAnswer)
+        return self._post(f"/v1/explanations{query}", form, ExplainResponse)
 
-    def governed_assets(self) -> GovernedForm:
+    def governed_assets(self) -> GovernedAssetsResponse:
         """List the assets that are covered by a signed policy, and those that are in audit mode."""
-        from comity.node.client.governance_schemas import GovernedForm
+        from comity.node.client.governance_schemas import GovernedAssetsResponse
 
-        return self._get("/v1/governed-assets", GovernedForm)
+        return self._get("/v1/governed-assets", GovernedAssetsResponse)
 
     def partner_assets(self, *, out_of_date: bool = False, complete: bool = False) -> list[PartnerAsset]:
         """List the assets that partners publish or share, as verified by this node.
@@ -463,12 +463,12 @@ class NodeClient:
         """Get the coalition's members and policies, as shown by `comity coalition show`."""
         return self._json("/v1/coalition")
 
-    def listed(self, name: ListName, chosen: Selection) -> Listed:
+    def listed(self, name: ListName, chosen: ListFilter) -> ListPage:
         """Get one filtered page of a list. For the next page, pass `Listed.next` as `chosen.before`."""
-        from comity.node.client.list_filters import LEFT_OUT, NEXT, Listed
+        from comity.node.client.list_filters import LEFT_OUT, NEXT, ListPage
 
         answer, headers = self._answered("GET", f"/v1/{name}{chosen.query()}", None)
-        return Listed(_decoded_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
+        return ListPage(_decoded_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
 
     def credentials(self) -> list[CredentialEntry]:
         """Get the first page of credentials."""
@@ -486,7 +486,7 @@ class NodeClient:
         """Get an intent by ID."""
         return self._json(f"/v1/intents/{_quoted(intent)}")
 
-    def code(self, form: CodeForm, *, keep: bool = False) -> list[CodeLook]:
+    def code(self, form: CodeRequest, *, keep: bool = False) -> list[AssetCodeDetails]:
         """Get the authors and reviews of code. With `keep` (operators only), the node stores the file lists."""
         return self._json("/v1/code/files" if keep else "/v1/code", form)
 
@@ -502,7 +502,7 @@ class NodeClient:
         """Get a decision by ID."""
         return self._json(f"/v1/decisions/{_quoted(decision)}")
 
-    def workings(self, named: str) -> DecisionWorkings:
+    def workings(self, named: str) -> DecisionTraces:
         """Re-evaluate the votes on a decision or intent, or a single vote, and return the evaluation traces."""
         return self._json(f"/v1/workings/{_quoted(named)}")
 
@@ -511,7 +511,7 @@ class NodeClient:
         return self._json("/v1/waiting")
 
     def lineage(
-        self, asset: str, partition: str | None = None, chosen: Selection | None = None
+        self, asset: str, partition: str | None = None, chosen: ListFilter | None = None
     ) -> Lineage | PartitionList:
         """Get a version's lineage. If the asset has several partitions and none is specified, list them instead.
 
@@ -527,7 +527,7 @@ class NodeClient:
         path = f"/v1/bundles/{_quoted(target, safe='/')}{_partition_query(partition)}"
         return self._exchange("GET", path, None, bytes_max=BUNDLE_BYTES_MAX)
 
-    def why(self, name: str, column: str = "") -> Reasons:
+    def why(self, name: str, column: str = "") -> WhyResponse:
         """Get the intents for a run, asset, column, or ID, each with its decision and the resulting work."""
         query = f"?column={_quoted(column)}" if column else ""
         return self._json(f"/v1/why/{_quoted(name, safe='/')}{query}")
@@ -540,36 +540,43 @@ class NodeClient:
         """Get the details of a result awaiting approval, by version ID or, for the latest version, by asset."""
         return self._json(f"/v1/results/{_quoted(name, safe='/')}")
 
-    def look(self, record: bytes) -> list[LookPart]:
+    def look(self, record: bytes) -> list[ResultPreviewSection]:
         """Preview a result's rows with a request that a person has just signed. Requires the operator token."""
-        from comity.node.client.result_preview_schemas import LookForm, LookPart
+        from comity.node.client.result_preview_schemas import ResultPreviewRequest, ResultPreviewSection
 
         return self._post(
-            "/v1/looks", LookForm(base64.b64encode(record).decode()), list[LookPart], WAIT_S_MAX
+            "/v1/looks",
+            ResultPreviewRequest(base64.b64encode(record).decode()),
+            list[ResultPreviewSection],
+            WAIT_S_MAX,
         )
 
-    def made_from(self, asset: str, since: int = 0, before: int = INT_MAX) -> AssetsMade:
+    def made_from(self, asset: str, since: int = 0, before: int = INT_MAX) -> DerivedAssetsResponse:
         """List the assets derived from an asset during a period, directly or indirectly."""
         return self._json(f"/v1/made-from/{_quoted(asset, safe='/')}?since={since}&before={before}")
 
-    def observations(self, pattern: str = "", since: int = 0) -> ObservationReport:
+    def observations(self, pattern: str = "", since: int = 0) -> AuditModeReport:
         """Get the decisions that steps in audit mode would have received, filtered by asset and start time."""
         query = urllib.parse.urlencode({"pattern": pattern, "since": since})
         return self._json(f"/v1/observations?{query}")
 
-    def explain_under(self, draft: DraftForm, form: StepForm, tier: int | None = None) -> ExplainAnswer:
+    def explain_under(
+        self, draft: DraftPolicies, form: StepRequest, tier: int | None = None
+    ) -> ExplainResponse:
         """Explain a step as if draft policies were active. `tier` is the same as in `explain`."""
-        from comity.node.client.governance_schemas import StepTrialForm
-        from comity.node.client.step_schemas import ExplainAnswer
+        from comity.node.client.governance_schemas import StepTrialRequest
+        from comity.node.client.step_schemas import ExplainResponse
 
         query = "" if tier is None else f"?tier={tier}"
-        return self._post(f"/v1/policy-trials/explanations{query}", StepTrialForm(draft, form), ExplainAnswer)
+        return self._post(
+            f"/v1/policy-trials/explanations{query}", StepTrialRequest(draft, form), ExplainResponse
+        )
 
-    def try_decisions(self, form: DecisionTrialForm) -> DecisionTrialAnswer:
+    def try_decisions(self, form: DecisionTrialRequest) -> DecisionTrialResponse:
         """Get one page of the past decisions that would have been different under draft policies."""
-        from comity.node.client.governance_schemas import DecisionTrialAnswer
+        from comity.node.client.governance_schemas import DecisionTrialResponse
 
-        return self._post("/v1/policy-trials/decisions", form, DecisionTrialAnswer)
+        return self._post("/v1/policy-trials/decisions", form, DecisionTrialResponse)
 
     def owner_policies(self) -> list[OwnerPolicyEntry]:
         """List the owner policies stored on the node."""
@@ -587,7 +594,7 @@ class NodeClient:
         """List the positive and negative reports on a version. `name` is an asset or a materialization record ID."""
         return self._json(f"/v1/verifications/{_quoted(name, safe='/')}{_partition_query(partition)}")
 
-    def ids(self, beginning: str) -> list[NamedRecord]:
+    def ids(self, beginning: str) -> list[RecordMatch]:
         """Find up to eight records by ID prefix."""
         return self._json(f"/v1/ids/{_quoted(beginning)}")
 
@@ -595,41 +602,41 @@ class NodeClient:
         """Get a record by ID."""
         return self._json(f"/v1/records/{_quoted(record)}")
 
-    def page_link(self) -> PageLink:
+    def page_link(self) -> WebUiLink:
         """Create a single-use sign-in link for the web UI, with this client's role."""
         return self._json("/v1/page-links", {})
 
     # Operator
 
-    def verify_version(self, form: VerificationForm) -> VerificationAnswer:
+    def verify_version(self, form: VerificationRequest) -> VerificationResponse:
         """Publish a verification result for a version. The node signs it on behalf of your organization."""
-        from comity.node.client.step_schemas import VerificationAnswer
+        from comity.node.client.step_schemas import VerificationResponse
 
-        return self._post("/v1/verifications", form, VerificationAnswer)
+        return self._post("/v1/verifications", form, VerificationResponse)
 
-    def withdraw_verification(self, form: WithdrawalForm) -> WithdrawalAnswer:
+    def withdraw_verification(self, form: WithdrawalRequest) -> WithdrawalResponse:
         """Withdraw a report that this node published about a version."""
-        from comity.node.client.step_schemas import WithdrawalAnswer
+        from comity.node.client.step_schemas import WithdrawalResponse
 
-        return self._post("/v1/verifications/withdrawals", form, WithdrawalAnswer)
+        return self._post("/v1/verifications/withdrawals", form, WithdrawalResponse)
 
-    def withdraw_intent(self, form: WithdrawalForm) -> WithdrawalAnswer:
+    def withdraw_intent(self, form: WithdrawalRequest) -> WithdrawalResponse:
         """Withdraw one of this node's undecided intents."""
-        from comity.node.client.step_schemas import WithdrawalAnswer
+        from comity.node.client.step_schemas import WithdrawalResponse
 
-        return self._post("/v1/intents/withdrawals", form, WithdrawalAnswer)
+        return self._post("/v1/intents/withdrawals", form, WithdrawalResponse)
 
     def withheld(self, asset: str = "", skip: int = 0) -> WithheldPage:
         """Get one page of the rows that obligations removed from your organization's tables, with their values."""
         query = urllib.parse.urlencode({"asset": asset, "skip": skip})
         return self._json(f"/v1/withheld?{query}")
 
-    def submit_record(self, record: bytes) -> TakenRecord:
+    def submit_record(self, record: bytes) -> SubmitRecordResponse:
         """Submit a signed record, such as an approval, credential, revocation, or policy."""
         body = {"record": base64.b64encode(record).decode("ascii")}
         return self._json("/v1/records", body)
 
-    def departure(self, member: str) -> Departure:
+    def departure(self, member: str) -> DepartureImpact:
         """Return the effects that a member's departure would have on your organization."""
         return self._json(f"/v1/departures/{_quoted(member)}")
 
@@ -637,15 +644,15 @@ class NodeClient:
         """List the proposals for the next epoch and who has signed them."""
         return self._json("/v1/proposals")
 
-    def propose(self, form: ProposalForm) -> EpochProposal:
+    def propose(self, form: ProposalRequest) -> EpochProposal:
         """Propose the next epoch, or submit more signatures for it."""
         return self._json("/v1/proposals", form)
 
-    def withdraw_proposal(self, form: DeclineForm) -> EpochProposal:
+    def withdraw_proposal(self, form: ProposalWithdrawalRequest) -> EpochProposal:
         """Withdraw your organization's proposal, or decline another member's."""
         return self._json("/v1/proposals/withdrawals", form)
 
-    def invite(self, form: InvitationForm) -> OpenedInvitation:
+    def invite(self, form: InvitationRequest) -> InvitationResponse:
         """Allow the holder of an invitation code to connect. Only `comity coalition invite` can use this."""
         return self._json("/v1/invitations", form)
 
@@ -704,7 +711,9 @@ class NodeClient:
         `repeats_s` is how many seconds ago the same request was sent first, if its answer was lost.
         """
         if not 0.0 <= wait_s <= WAIT_S_MAX:
-            raise FormInvalidError(f"The wait time must be between 0 and {WAIT_S_MAX:g} s, got {wait_s:g} s.")
+            raise InvalidRequestError(
+                f"The wait time must be between 0 and {WAIT_S_MAX:g} s, got {wait_s:g} s."
+            )
         timeout_s = self.timeout_s + wait_s
         headers = {"Authorization": f"Bearer {self._token}", "Accept": "application/json"}
         if body is not None:
@@ -722,17 +731,17 @@ class NodeClient:
         except OSError as exc:
             raise self._address.failure(exc, timeout_s) from exc
         except http.client.HTTPException as exc:
-            raise AnswerInvalidError(
+            raise InvalidResponseError(
                 f"The response to {method} {path} is not valid HTTP ({type(exc).__name__})."
             ) from exc
         finally:
             connection.close()
         if response.status != http.client.OK:
             problem = error_of_answer(response.status, data)
-            if isinstance(problem, TokenWrongError) and self._token_file is not None:
+            if isinstance(problem, InvalidTokenError) and self._token_file is not None:
                 # Only the client knows the file of the token.
                 hint = f"{self._token_file}: {HINTS[problem.default_code]}"
-                raise TokenWrongError(problem.message, code=problem.code, hint=hint)
+                raise InvalidTokenError(problem.message, code=problem.code, hint=hint)
             raise problem
         return data, response.headers
 
@@ -752,13 +761,13 @@ def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: 
     while part := response.read(_CHUNK_BYTES):
         size += len(part)
         if size > bytes_max:
-            raise AnswerInvalidError(f"The node's response is larger than {bytes_max} bytes.")
+            raise InvalidResponseError(f"The node's response is larger than {bytes_max} bytes.")
         if time.monotonic() > deadline:
             raise TimeoutError
         parts.append(part)
     if response.length:
         # http.client ends a read(amount) at the end of the stream without saying that bytes are missing.
-        raise AnswerInvalidError(f"The node's response is truncated ({response.length} bytes are missing).")
+        raise InvalidResponseError(f"The node's response is truncated ({response.length} bytes are missing).")
     return b"".join(parts)
 
 
@@ -768,7 +777,7 @@ def _decoded(data: bytes, answer: type[T]) -> T:
         return msgspec.json.decode(data, type=answer)
     except (msgspec.DecodeError, RecursionError) as exc:
         message = f"The node's response has an unexpected format: {exc}"
-        raise AnswerInvalidError(
+        raise InvalidResponseError(
             message, hint=("The node and the client may be running different versions of Comity.")
         ) from exc
 

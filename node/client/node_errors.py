@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.problems import Problem, join_sentences
+from comity.node.client.problems import ErrorResponse, join_sentences
 from comity.protocol.errors import ComityError
 
 
@@ -62,7 +62,7 @@ class NodeCertificateError(NodeError):
     retryable = False
 
 
-class TokenWrongError(NodeError):
+class InvalidTokenError(NodeError):
     """The node does not recognize the token."""
 
     default_code = "token_wrong"
@@ -94,7 +94,7 @@ class NotFoundError(NodeError):
     retryable = False
 
 
-class FormInvalidError(NodeError):
+class InvalidRequestError(NodeError):
     """The node could not parse the request, because of a version mismatch or an out-of-range value."""
 
     default_code = "form_invalid"
@@ -114,18 +114,18 @@ class NodeFaultError(NodeError):
     default_code = "node_fault"
 
 
-class AnswerInvalidError(NodeError):
+class InvalidResponseError(NodeError):
     """The response is malformed, incomplete, or too large."""
 
     default_code = "answer_invalid"
 
 
 _ERROR_OF_STATUS: Final[dict[int, type[NodeError]]] = {
-    401: TokenWrongError,
+    401: InvalidTokenError,
     403: RoleForbiddenError,
     404: NotFoundError,
     409: NotPermittedError,
-    422: FormInvalidError,
+    422: InvalidRequestError,
     503: NoQuorumError,
 }
 HINTS: Final[dict[str, str]] = {
@@ -145,11 +145,17 @@ HINTS: Final[dict[str, str]] = {
 def error_of_answer(status: int, data: bytes) -> NodeError:
     """The error that an answer with another status than 200 describes."""
     try:
-        problem = msgspec.json.decode(data, type=Problem)
+        problem = msgspec.json.decode(data, type=ErrorResponse)
     except (msgspec.DecodeError, RecursionError):
-        problem = Problem(code="", message=f"The node returned status {status} without an explanation.")
+        problem = ErrorResponse(code="", message=f"The node returned status {status} without an explanation.")
     kind = NotAMemberError if problem.code == "not_a_member" else _ERROR_OF_STATUS.get(status)
     if kind is None:
-        kind = NodeFaultError if status >= http.client.INTERNAL_SERVER_ERROR else AnswerInvalidError
+        kind = NodeFaultError if status >= http.client.INTERNAL_SERVER_ERROR else InvalidResponseError
     code = problem.code or kind.default_code
     return kind(problem.message, code=code, hint=problem.hint or HINTS.get(code, ""))
+
+
+# Aliases for the names in earlier releases.
+AnswerInvalidError = InvalidResponseError
+FormInvalidError = InvalidRequestError
+TokenWrongError = InvalidTokenError

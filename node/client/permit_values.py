@@ -6,7 +6,7 @@ import hashlib
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from comity.protocol.decision_inputs.masked_columns import Earlier, Replaced
+from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
 
 LISTED_BYTES: Final = 16
 """Bytes of the hash of one entry of a list."""
@@ -23,14 +23,14 @@ def key_id(key: bytes) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class ValuesForm:
+class PermitValuesRequest:
     """A permitted intent."""
 
     intent: str
 
 
 @dataclass(frozen=True, slots=True)
-class ListedValues:
+class FilterListValues:
     """The entries of a list, read from the data subject index of the version that the intent references."""
 
     key: bytes = field(repr=False)
@@ -39,7 +39,7 @@ class ListedValues:
     has_pseudonyms: bool = False
     spellings: bytes = field(default=b"", repr=False)
     """The same hashes for the normalized spelling of each entry that is spelled differently."""
-    pseudonyms: list[Replaced] = field(default_factory=list[Replaced])
+    pseudonyms: list[MaskedColumn] = field(default_factory=list[MaskedColumn])
     """The pseudonymized columns that the entries may come from."""
 
 
@@ -49,9 +49,9 @@ class PermitValues:
 
     keys: dict[str, bytes] = field(default_factory=dict[str, bytes], repr=False)
     """The pseudonym keys for the intent's purpose: `own`, `shared`, or both."""
-    lists: dict[str, ListedValues] = field(default_factory=dict[str, ListedValues], repr=False)
+    lists: dict[str, FilterListValues] = field(default_factory=dict[str, FilterListValues], repr=False)
     """The lists, keyed by the name used in the obligation."""
-    earlier: dict[str, Earlier] = field(default_factory=dict[str, Earlier])
+    earlier: dict[str, UpstreamMasking] = field(default_factory=dict[str, UpstreamMasking])
     """The masking already applied to each output's inputs, keyed by output ID. Outputs with no masked inputs are
     omitted.
     """
@@ -62,7 +62,7 @@ class PermitValues:
         """The same for one output."""
         return replace(self, earlier={name: past for name, past in self.earlier.items() if name == asset})
 
-    def replaced(self) -> list[Replaced]:
+    def replaced(self) -> list[MaskedColumn]:
         return [column for past in self.earlier.values() for column in past.replaced]
 
     def by_agent(self) -> str:

@@ -14,22 +14,22 @@ import msgspec
 from comity.node.client.key_transport import ciphers
 from comity.node.client.node_client import NodeClient, _decoded
 from comity.node.client.pool_schemas import (
-    CollectForm,
-    OfferChange,
+    CollectRequest,
+    CollectResponse,
+    OfferChangeRequest,
     OfferedTable,
-    OfferForm,
+    OfferRequest,
     OwnOffer,
-    PooledAnswer,
-    PooledForm,
-    QuestionEntry,
-    QuestionForm,
-    SiteAnswer,
+    PooledQueryEntry,
+    PooledQueryRequest,
+    PooledResultRequest,
+    PooledResultResponse,
 )
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, heading_in
 from comity.protocol.limits import BUNDLE_BYTES_MAX
-from comity.protocol.pooling.display_tables import FigureTable
-from comity.protocol.pooling.files import FiguresFile
+from comity.protocol.pooling.display_tables import DisplayTable
+from comity.protocol.pooling.files import AggregatesFile
 
 READ_S: Final = 600.0
 """The time in which a site reads an offered table."""
@@ -41,24 +41,24 @@ def offered_tables(client: NodeClient) -> list[OfferedTable]:
     return client._get("/v1/offered-tables", list[OfferedTable])
 
 
-def ask(client: NodeClient, form: QuestionForm) -> QuestionEntry:
-    return client._post("/v1/questions", form, QuestionEntry)
+def ask(client: NodeClient, form: PooledQueryRequest) -> PooledQueryEntry:
+    return client._post("/v1/questions", form, PooledQueryEntry)
 
 
-def collect(client: NodeClient, form: CollectForm) -> SiteAnswer:
-    return client._post("/v1/site-answers", form, SiteAnswer, PARTNERS_S)
+def collect(client: NodeClient, form: CollectRequest) -> CollectResponse:
+    return client._post("/v1/site-answers", form, CollectResponse, PARTNERS_S)
 
 
-def keep_pooled(client: NodeClient, form: PooledForm) -> PooledAnswer:
+def keep_pooled(client: NodeClient, form: PooledResultRequest) -> PooledResultResponse:
     data = client._exchange("POST", "/v1/pooled", msgspec.json.encode(form), PARTNERS_S, 2 * BUNDLE_BYTES_MAX)
-    return _decoded(data, PooledAnswer)
+    return _decoded(data, PooledResultResponse)
 
 
-def offer(client: NodeClient, form: OfferForm) -> OwnOffer:
+def offer(client: NodeClient, form: OfferRequest) -> OwnOffer:
     return client._post("/v1/offers", form, OwnOffer, READ_S)
 
 
-def change_offer(client: NodeClient, form: OfferChange) -> OwnOffer:
+def change_offer(client: NodeClient, form: OfferChangeRequest) -> OwnOffer:
     return client._post("/v1/offer-changes", form, OwnOffer, READ_S)
 
 
@@ -66,15 +66,17 @@ def own_offers(client: NodeClient) -> list[OwnOffer]:
     return client._get("/v1/offers", list[OwnOffer], READ_S)
 
 
-def questions(client: NodeClient, limit: int, beginning: str = "") -> list[QuestionEntry]:
-    return client._get(f"/v1/questions?limit={limit}&beginning={beginning}", list[QuestionEntry], PARTNERS_S)
+def questions(client: NodeClient, limit: int, beginning: str = "") -> list[PooledQueryEntry]:
+    return client._get(
+        f"/v1/questions?limit={limit}&beginning={beginning}", list[PooledQueryEntry], PARTNERS_S
+    )
 
 
-def figures(client: NodeClient, version: str) -> FigureTable:
-    return client._get(f"/v1/figures/{version}", FigureTable)
+def figures(client: NodeClient, version: str) -> DisplayTable:
+    return client._get(f"/v1/figures/{version}", DisplayTable)
 
 
-def unsealed(file: FiguresFile, key: bytes | None) -> FiguresFile:
+def unsealed(file: AggregatesFile, key: bytes | None) -> AggregatesFile:
     """A sealed file in clear.
 
     Raises:
@@ -88,7 +90,7 @@ def unsealed(file: FiguresFile, key: bytes | None) -> FiguresFile:
         plain = decryptor.update(file.content[len(heading) : -ENDING.size]) + decryptor.finalize()
     except (InvalidTag, ValueError):
         raise DecodeError("the sealed file was modified, or the key does not match it") from None
-    opened = FiguresFile(plain[:-CONTENT_SALT_BYTES], plain[-CONTENT_SALT_BYTES:])
+    opened = AggregatesFile(plain[:-CONTENT_SALT_BYTES], plain[-CONTENT_SALT_BYTES:])
     if opened.is_sealed or opened.digest != file.digest:
         raise DecodeError("the sealed file's content does not match its digest")
     return opened

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
-from comity.protocol.exchange.frames import AnswerState
-from comity.protocol.pooling.files import FiguresFile
-from comity.protocol.pooling.terms import Terms
+from comity.protocol.exchange.frames import SiteResponseState
+from comity.protocol.pooling.files import AggregatesFile
+from comity.protocol.pooling.terms import TableTerms
 
-SiteState: TypeAlias = AnswerState | Literal["offline"]
+SiteState: TypeAlias = SiteResponseState | Literal["offline"]
 
 
 @dataclass(frozen=True, slots=True)
-class OfferForm:
+class OfferRequest:
     """A table that a site offers for pooled queries. The node stores these details and signs only the limits."""
 
     table: str
@@ -51,7 +51,7 @@ class OfferForm:
 
 
 @dataclass(frozen=True, slots=True)
-class OfferChange:
+class OfferChangeRequest:
     """A change to the active offer."""
 
     table: str
@@ -94,7 +94,7 @@ class OfferedTable:
     """The ID of the coalition."""
     coalition_name: str
     """The coalition's name."""
-    terms: Terms
+    terms: TableTerms
     """The table definition."""
     offers: list[OfferEntry]
     """The offers that have not been withdrawn."""
@@ -120,7 +120,7 @@ class OwnOffer:
     """The number of rows that remain after the site's rules are applied."""
     persons: int = 0
     """The number of distinct people in those rows."""
-    form: OfferForm | None = None
+    form: OfferRequest | None = None
     """The options with which the table was offered."""
     assumptions: list[str] = field(default_factory=list[str])
     """The code page and time zone that the node assumed for the table, each with the option that overrides it."""
@@ -133,7 +133,7 @@ class OwnOffer:
 
 
 @dataclass(frozen=True, slots=True)
-class QuestionForm:
+class PooledQueryRequest:
     """A pooled query. If an identical query is still open, the node reuses it."""
 
     table: str
@@ -149,7 +149,7 @@ class QuestionForm:
 
 
 @dataclass(frozen=True, slots=True)
-class QuestionEntry:
+class PooledQueryEntry:
     """A pooled query, and how your organization has handled it."""
 
     question: str
@@ -193,7 +193,7 @@ class QuestionEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class CollectForm:
+class CollectRequest:
     """A request for one site's response."""
 
     question: str
@@ -205,7 +205,7 @@ class CollectForm:
 
 
 @dataclass(frozen=True, slots=True)
-class SiteAnswer:
+class CollectResponse:
     """The state of a site's response, as seen by the requester."""
 
     state: SiteState
@@ -214,26 +214,26 @@ class SiteAnswer:
     """Why there is no response, if the requester is allowed to know."""
     asset: str = ""
     """The asset that stores the response."""
-    file: FiguresFile | None = None
+    file: AggregatesFile | None = None
     """The response file."""
     cut: int = 0
     """When the site made the data cut that the response is based on, or 0 if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
-class PooledForm:
+class PooledResultRequest:
     """The aggregates that a step has pooled and recorded."""
 
     version: str
     """The ID of the pooled result's version."""
-    file: FiguresFile | None = None
+    file: AggregatesFile | None = None
     """The result file, which the node stores for its web UI."""
     with_bundle: bool = False
     """Whether to include the records for a proof in the response."""
 
 
 @dataclass(frozen=True, slots=True)
-class PooledAnswer:
+class PooledResultResponse:
     """The records that support a pooled result."""
 
     bundle: bytes = b""

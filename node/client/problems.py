@@ -16,7 +16,7 @@ NAMED_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class ErrorResponse:
     """An API error, with a stable code, a message, and a hint on how to fix it."""
 
     code: str
@@ -24,7 +24,7 @@ class Problem:
     hint: str = ""
 
 
-class Refused(ComityError):  # noqa: N818  # it is an answer, not a fault
+class RequestRefusedError(ComityError):  # noqa: N818  # it is an answer, not a fault
     """The node refuses a local request. The refusal becomes a `Problem` with an HTTP status."""
 
     def __init__(self, code: str, message: str, status: int = 409, hint: str = "") -> None:
@@ -48,7 +48,7 @@ def format_clause(*parts: str) -> str:
     return text if text.endswith("...") else text.removesuffix(".")
 
 
-def not_found(record_id: bytes, kind: str, wanted: str, otherwise: str, hint: str) -> Refused:
+def not_found(record_id: bytes, kind: str, wanted: str, otherwise: str, hint: str) -> RequestRefusedError:
     """The refusal if an id does not belong to a record of the wanted kind.
 
     Args:
@@ -58,9 +58,11 @@ def not_found(record_id: bytes, kind: str, wanted: str, otherwise: str, hint: st
     """
     named = record_id.hex()[:16]
     if not kind:
-        return Refused("not_found", otherwise, 404, hint)
+        return RequestRefusedError("not_found", otherwise, 404, hint)
     message = f"Expected {wanted}, but {named} is a record of kind {kind.replace('_', ' ')}."
-    return Refused("not_found", message, 404, f"To inspect the record, run: comity record show {named}")
+    return RequestRefusedError(
+        "not_found", message, 404, f"To inspect the record, run: comity record show {named}"
+    )
 
 
 def id_in_form(text: str, what: str) -> bytes:
@@ -74,7 +76,7 @@ def id_in_form(text: str, what: str) -> bytes:
     except ValueError:
         value = b""
     if len(value) != DIGEST_BYTES:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"{what}: expected {2 * DIGEST_BYTES} hex digits, got {text!r:.80}.", 422
         )
     return value

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-ParameterForm: TypeAlias = int | str
+ParameterValue: TypeAlias = int | str
 
 
 @dataclass(frozen=True, slots=True)
-class TermForm:
+class CodedReason:
     """A cause, requirement, or obligation, expressed as a stable code with parameters."""
 
     code: str
-    parameters: dict[str, ParameterForm] = field(default_factory=dict[str, ParameterForm])
+    parameters: dict[str, ParameterValue] = field(default_factory=dict[str, ParameterValue])
     rule: str = ""
     message: str = ""
     """A human-readable description, generated from the code and its parameters."""
@@ -26,7 +26,7 @@ class TermForm:
 
 
 @dataclass(frozen=True, slots=True)
-class GovernanceForm:
+class GovernanceSummary:
     """The governance state of a version, as stated in its materialization record."""
 
     tier: int
@@ -36,4 +36,9 @@ class GovernanceForm:
     weight: int
     data_classes: list[str] = field(default_factory=list[str])
     authority_classes: list[str] = field(default_factory=list[str])
-    restrictions: list[TermForm] = field(default_factory=list[TermForm])
+    restrictions: list[CodedReason] = field(default_factory=list[CodedReason])
+
+
+# Aliases for the names in earlier releases.
+GovernanceForm = GovernanceSummary
+TermForm = CodedReason

@@ -12,8 +12,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypeAlias, TypedDict
 
 from comity.node.client.expiry_schemas import HealthProblem
-from comity.node.client.step_schemas import ModeForm, ParameterForm, StepOutcome, WayOutcome
-from comity.protocol.decision_inputs.execution_modes import Way
+from comity.node.client.step_schemas import OutcomeName, ParameterValue, PredictedOutcome, StepOutcome
+from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 
 if TYPE_CHECKING:
     ApprovalState: TypeAlias = Literal[
@@ -23,7 +23,7 @@ else:
     # The API promises any text, so that a later version can add a state.
     ApprovalState = str
 
-IntentStanding: TypeAlias = Literal[
+IntentStatus: TypeAlias = Literal[
     "asking",
     "deferred",
     "held",
@@ -41,27 +41,27 @@ class Restriction(TypedDict):
 
     code: str
     """The stable code. Run `comity cause CODE` for an explanation."""
-    parameters: dict[str, ParameterForm]
+    parameters: dict[str, ParameterValue]
     """The code's parameters."""
     message: str
     """A human-readable description."""
 
 
-class Term(Restriction):
+class ReasonEntry(Restriction):
     """A cause, requirement, or obligation."""
 
     rule: str
     """The ID of the policy rule, if the item comes from a rule."""
 
 
-class WaitingNeed(Term):
+class WaitingNeed(ReasonEntry):
     """A requirement that an intent is waiting for."""
 
     deed: str
     """The command that would satisfy the requirement, or a description of what to do."""
 
 
-class VoteCause(Term):
+class VoteCause(ReasonEntry):
     """A cause listed in a vote."""
 
     mode: str
@@ -92,7 +92,7 @@ class IntentSummary(TypedDict):
     """When the intent was signed."""
     realm: str
     """The environment that the result belongs to, such as `production`."""
-    standing: IntentStanding
+    standing: IntentStatus
     """The status of the intent."""
     own_vote: str
     """Your organization's vote on a partner's intent. Empty for your own intents."""
@@ -110,7 +110,7 @@ class IntentSummary(TypedDict):
     """The assets that would be materialized."""
 
 
-class NamedVersion(TypedDict):
+class VersionReference(TypedDict):
     """A version of an asset."""
 
     actuation: str
@@ -145,7 +145,7 @@ class WaitingSummary(IntentSummary):
 class WaitingIntent(WaitingSummary):
     """A waiting intent, a step in a held run, or a step whose results are waiting to be copied to partners."""
 
-    inputs_differ: list[NamedVersion]
+    inputs_differ: list[VersionReference]
     """Up to eight input versions that are read by some, but not all, of the waiting intents for the same assets."""
     inputs_differ_more: int
     """The number of additional versions that are not listed in `inputs_differ`."""
@@ -158,34 +158,34 @@ class PermittedPart(TypedDict):
     """The fully qualified asset ID."""
     partition: str
     """The partition key."""
-    mode: ModeForm
+    mode: OutcomeName
     """`execute` if the entire output is allowed, or `restrict` if only part of it is."""
     columns: list[str]
     """The columns that may be written, in declared order."""
     all_columns: bool
     """Whether every column may be written."""
-    obligations: list[Term]
+    obligations: list[ReasonEntry]
     """The obligations that the step must meet."""
     is_listed: NotRequired[bool]
     """True if `columns` is an export's allowlist. In that case, an empty list allows no columns."""
 
 
-class ConsideredWay(TypedDict):
+class ExecutionModeEntry(TypedDict):
     """An execution mode and the outcome that the node predicted for it."""
 
-    way: Way
+    way: ExecutionMode
     """`dry_run`, `sampled`, `isolated`, or `staged`."""
-    outcome: WayOutcome
+    outcome: PredictedOutcome
     """The predicted outcome."""
     chosen: bool
     """Whether this execution mode was chosen."""
-    causes: list[Term]
+    causes: list[ReasonEntry]
     """Why the outcome is not `execute`."""
-    needs: list[Term]
+    needs: list[ReasonEntry]
     """The unmet requirements."""
 
 
-class Statement(TypedDict):
+class StatementAuthor(TypedDict):
     """The author of a statement about an intent."""
 
     member: str
@@ -202,7 +202,7 @@ class Statement(TypedDict):
     """When the statement was signed."""
 
 
-class ApprovalSummary(Statement):
+class ApprovalSummary(StatementAuthor):
     """An approval of an intent."""
 
     approval: str
@@ -225,7 +225,7 @@ class ApprovalSummary(Statement):
     """
 
 
-class DeclinedApproval(Statement):
+class DeclinedApproval(StatementAuthor):
     """A statement in which someone declined to approve an intent."""
 
     record: str
@@ -264,7 +264,7 @@ class IntentVotes(TypedDict):
 
     causes: list[VoteCause]
     """Why the outcome is not `execute`. For a partner's intent, these are the reasons for your organization's vote."""
-    needs: list[Term]
+    needs: list[ReasonEntry]
     """The unmet requirements, such as an approval."""
     votes: dict[str, str]
     """Each member's vote, `silent` if it did not respond, or a code that explains why it did not vote."""
@@ -274,14 +274,14 @@ class IntentVotes(TypedDict):
     """The ID of the refusal. Empty if there is none."""
 
 
-class KnownOfIntent(IntentVotes):
+class IntentVotesAndDeclines(IntentVotes):
     """The votes on an intent, and who declined to approve it."""
 
     declined: list[DeclinedApproval]
     """The approvers who declined the intent."""
 
 
-class PursuedIntent(TypedDict, total=False):
+class OwnIntentFields(TypedDict, total=False):
     """Facts that only the node of the requester has. A partner's intent has none of them but `outcome`."""
 
     outcome: StepOutcome
@@ -290,10 +290,10 @@ class PursuedIntent(TypedDict, total=False):
     """The permitted outputs. Present only for your organization's intents."""
     expires: int
     """The deadline for starting the work. Present only for your organization's intents."""
-    way: Way
+    way: ExecutionMode
     """The execution mode: `dry_run`, `sampled`, `isolated`, or `staged`. Present only for your organization's intents.
     """
-    ways: list[ConsideredWay]
+    ways: list[ExecutionModeEntry]
     """The execution modes that the node considered. Present only for your organization's intents."""
     way_reason: str
     """Why the node chose this execution mode. Present only for your organization's intents."""
@@ -323,7 +323,7 @@ class RequestFact(TypedDict):
     """
 
 
-class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
+class IntentDetails(IntentSummary, IntentVotesAndDeclines, OwnIntentFields):
     """An intent and everything that this node knows about it."""
 
     open: bool
@@ -366,7 +366,7 @@ class DecisionSummary(TypedDict):
     """The ID of the permit or refusal."""
     kind: str
     """`permit` or `refusal`."""
-    outcome: ModeForm
+    outcome: OutcomeName
     """`execute`, `restrict`, or `refuse`."""
     member: str
     """The organization that submitted the request."""
@@ -388,7 +388,7 @@ class DecisionSummary(TypedDict):
     """The step's name in the orchestrator."""
 
 
-class VoteOnClass(TypedDict):
+class AssetVote(TypedDict):
     """A member's vote on one asset in an intent."""
 
     mode: str
@@ -399,9 +399,9 @@ class VoteOnClass(TypedDict):
     """The members whose votes are required because they own an input."""
     causes: list[VoteCause]
     """Why the outcome is not `execute`."""
-    needs: list[Term]
+    needs: list[ReasonEntry]
     """The unmet requirements."""
-    obligations: list[Term]
+    obligations: list[ReasonEntry]
     """The obligations that the step must meet."""
 
 
@@ -418,7 +418,7 @@ class CastVote(TypedDict):
     """The ID of the policy engine that evaluated the intent."""
     adverse: list[str]
     """The IDs of adverse records, such as revocations, that affect the intent."""
-    classes: list[VoteOnClass]
+    classes: list[AssetVote]
     """The vote on each asset, in the same order as in the intent."""
 
 
@@ -446,7 +446,7 @@ class DecisionDetails(DecisionSummary, PermitGovernance):
     """The signed record. Omitted by `comity why`."""
 
 
-class MisbehaviourProof(TypedDict):
+class MisbehaviorEntry(TypedDict):
     """A record proving that a member signed conflicting records."""
 
     id: str
@@ -459,12 +459,12 @@ class MisbehaviourProof(TypedDict):
     """When the proof was signed."""
 
 
-class Misbehaviour(TypedDict):
+class MemberMisbehavior(TypedDict):
     """The proofs against one member."""
 
     count: int
     """The number of proofs."""
-    proofs: list[MisbehaviourProof]
+    proofs: list[MisbehaviorEntry]
     """Up to three of the proofs."""
     two_histories: NotRequired[str]
     """An explanation, if there is proof that one of the member's nodes signed two conflicting histories of its log."""
@@ -494,7 +494,7 @@ class MemberStatus(TypedDict):
     """When the member last connected or disconnected. 0 if it has not connected since this node started."""
     counted: bool
     """Whether the member's votes are counted."""
-    misbehaviour: Misbehaviour
+    misbehaviour: MemberMisbehavior
     """The proofs that the member signed conflicting records."""
     nodes: list[PeerNode]
     """The member's nodes that this node has seen."""
@@ -510,22 +510,22 @@ class MemberStatus(TypedDict):
     """True if this node has no address at which it can connect to the member. Omitted by older nodes."""
 
 
-class WaitingBrief(TypedDict):
+class WaitingIntentBrief(TypedDict):
     """A short summary of a waiting intent."""
 
     intent: str
     """The ID of the intent."""
-    standing: IntentStanding
+    standing: IntentStatus
     """The status of the intent."""
     at: int
     """When the intent was signed."""
     assets: list[str]
     """The assets that would be materialized."""
-    needs: list[Term]
+    needs: list[ReasonEntry]
     """The unmet requirements."""
 
 
-class CoalitionOut(TypedDict):
+class UnavailableCoalition(TypedDict):
     """A coalition in the node directory that is unavailable, so the node cannot make decisions in it."""
 
     name: str
@@ -619,7 +619,7 @@ class NodeStatus(TypedDict):
     """Whether the node is voting. It waits a few seconds after starting before it votes."""
     members: list[MemberStatus]
     """The members of the coalition."""
-    misbehaviour_of_others: dict[str, Misbehaviour]
+    misbehaviour_of_others: dict[str, MemberMisbehavior]
     """Proofs that former members signed conflicting records, keyed by member."""
     quorum: int
     """The number of votes that a decision needs."""
@@ -641,7 +641,7 @@ class NodeStatus(TypedDict):
     """Descriptions of `cannot_meet` and `depends_on`, with any reasons not given in `undecidable`. Omitted by older
     nodes.
     """
-    coalitions_out: list[CoalitionOut]
+    coalitions_out: list[UnavailableCoalition]
     """The node's other coalitions that are unavailable, excluding those that your organization chose to leave."""
     faults_tolerated: int
     """The number of members that can be dishonest or offline without affecting decisions."""
@@ -649,7 +649,7 @@ class NodeStatus(TypedDict):
     """A human-readable description of the fault tolerance."""
     intents: dict[str, int]
     """The number of this node's own intents, keyed by status."""
-    waiting: list[WaitingBrief]
+    waiting: list[WaitingIntentBrief]
     """Your organization's five most recent waiting intents."""
     problems: NotRequired[list[HealthProblem]]
     """The node's health problems in this coalition. Empty if it is healthy. Omitted by older nodes."""

@@ -8,14 +8,14 @@ from typing import Final, TypedDict
 import msgspec
 
 from comity.node.client.responses import RequestFact
-from comity.protocol.exchange.sealing import Heading
+from comity.protocol.exchange.sealing import SealedFileHeader
 
 LOOKED: Final = "looked"
 """The claim by which a person asks for the rows of a version (`observed`). The node keeps it only if it shows them."""
 
 
 @dataclass(frozen=True, slots=True)
-class LookForm:
+class ResultPreviewRequest:
     """A request to preview a result's rows."""
 
     record: str
@@ -37,7 +37,7 @@ class ResultDetails(TypedDict):
     """Why its rows can no longer be viewed. Empty if they can."""
 
 
-class LookPart(msgspec.Struct):
+class ResultPreviewSection(msgspec.Struct):
     """One section of a preview, consisting of notes and a table of strings."""
 
     name: str
@@ -54,7 +54,7 @@ class LookPart(msgspec.Struct):
     """The counts: `rows`, `groups`, `added`, and `removed`."""
 
 
-class Stored(msgspec.Struct, frozen=True):
+class VersionContent(msgspec.Struct, frozen=True):
     """The content of a version, as its record has it."""
 
     generation: int
@@ -67,15 +67,15 @@ class Stored(msgspec.Struct, frozen=True):
     """The path at which the node keeps the version if its asset is shared."""
 
 
-class Look(msgspec.Struct, frozen=True, tag="Look"):
+class ResultPreviewJob(msgspec.Struct, frozen=True, tag="Look"):
     """Show an own version. `before` is the last approved one, and `person` the column that names persons."""
 
     asset: str
     partition: str
-    version: Stored
-    before: Stored | None
+    version: VersionContent
+    before: VersionContent | None
     classes: dict[str, list[str]]
     grouped_by: list[str]
     person: str
-    keys: list[tuple[Heading, bytes]] = []
+    keys: list[tuple[SealedFileHeader, bytes]] = []
     """The keys of both versions, if they are sealed."""

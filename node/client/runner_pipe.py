@@ -17,20 +17,20 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from comity.node.client.pool_schemas import OfferForm
-from comity.node.client.result_preview_schemas import Look, LookPart
+from comity.node.client.pool_schemas import OfferRequest
+from comity.node.client.result_preview_schemas import ResultPreviewJob, ResultPreviewSection
 from comity.node.client.step_schemas import (
-    ColumnNoteForm,
-    ContextForm,
+    CodedReason,
+    ColumnAnnotationSpec,
     PermittedOutput,
-    StepAnswer,
-    StepForm,
-    TermForm,
+    StepMeasurement,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.os_utils.memory_folder import memory_folder
 from comity.protocol.errors import ComityError
-from comity.protocol.pooling.files import FiguresFile
-from comity.protocol.pooling.terms import Terms
+from comity.protocol.pooling.files import AggregatesFile
+from comity.protocol.pooling.terms import TableTerms
 from comity.protocol.serialization.identifiers import sha256
 
 ANSWER_BYTES_MAX: Final = 64 * 1_048_576
@@ -60,7 +60,7 @@ def sealed_extracts_folder(extracts: Path, *, make: bool = True) -> Path:
     return memory_folder(make=make) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
 
 
-class Opened(msgspec.Struct, frozen=True):
+class ExtractTableSpec(msgspec.Struct, frozen=True):
     """One table of an extract.
 
     Attributes:
@@ -74,25 +74,25 @@ class Opened(msgspec.Struct, frozen=True):
     path: str
     is_own: bool
     partitions: list[str]
-    met: list[TermForm]
+    met: list[CodedReason]
     columns: list[str] = []
-    met_groups: list[TermForm] = []
+    met_groups: list[CodedReason] = []
 
 
-class Permitted(msgspec.Struct, frozen=True):
+class PermittedStep(msgspec.Struct, frozen=True):
     """A step, and the answer that permits it."""
 
-    form: StepForm
-    answer: StepAnswer
+    form: StepRequest
+    answer: StepResponse
 
 
-class Parse(msgspec.Struct, frozen=True, tag="Parse"):
+class ParseJob(msgspec.Struct, frozen=True, tag="Parse"):
     """Find the tables that a statement names."""
 
     sql: str
 
 
-class Run(msgspec.Struct, frozen=True, tag="Run"):
+class QueryJob(msgspec.Struct, frozen=True, tag="Run"):
     """Run a statement over an extract.
 
     Attributes:
@@ -104,28 +104,28 @@ class Run(msgspec.Struct, frozen=True, tag="Run"):
     """
 
     sql: str
-    extract: Permitted
-    tables: list[Opened]
+    extract: PermittedStep
+    tables: list[ExtractTableSpec]
     names: list[tuple[list[str], str]]
     rows: int = 0
     rows_bytes: int = 0
-    make: Permitted | None = None
+    make: PermittedStep | None = None
     outdated: list[str] = []
 
 
-class Described(msgspec.Struct, frozen=True):
+class TableToDescribe(msgspec.Struct, frozen=True):
     """One partition of a table with the id of its version, and what policy would permit of the table."""
 
-    table: Opened
+    table: ExtractTableSpec
     version: str
     realm: str
     permitted: PermittedOutput
 
 
-class Describe(msgspec.Struct, frozen=True, tag="Describe"):
+class DescribeJob(msgspec.Struct, frozen=True, tag="Describe"):
     """Find the types of the columns of as many tables as a few seconds allow."""
 
-    tables: list[Described]
+    tables: list[TableToDescribe]
 
 
 class OfferedData(msgspec.Struct, frozen=True):
@@ -140,10 +140,10 @@ class OfferedData(msgspec.Struct, frozen=True):
         cut: the name of the offer's data cut in the memory; empty if it has none.
     """
 
-    form: OfferForm
-    terms: Terms
+    form: OfferRequest
+    terms: TableTerms
     asset: str
-    table: Opened | None
+    table: ExtractTableSpec | None
     is_governed: bool
     stamp: str
     purpose: str
@@ -152,7 +152,7 @@ class OfferedData(msgspec.Struct, frozen=True):
     cut: str = ""
 
 
-class CheckOffer(msgspec.Struct, frozen=True, tag="CheckOffer"):
+class CheckOfferJob(msgspec.Struct, frozen=True, tag="CheckOffer"):
     """Compare an offered table with its terms. With `new_cut`, its data cut is made of the present rows."""
 
     data: OfferedData
@@ -161,7 +161,7 @@ class CheckOffer(msgspec.Struct, frozen=True, tag="CheckOffer"):
     new_cut: bool = False
 
 
-class Recall(msgspec.Struct, frozen=True, tag="Recall"):
+class RebuildHistoryJob(msgspec.Struct, frozen=True, tag="Recall"):
     """Fill a new memory with the answers that the table would now give to earlier questions. Nothing leaves."""
 
     data: OfferedData
@@ -169,7 +169,7 @@ class Recall(msgspec.Struct, frozen=True, tag="Recall"):
     least_group: int
 
 
-class MakeAnswer(msgspec.Struct, frozen=True, tag="MakeAnswer"):
+class SiteResponseJob(msgspec.Struct, frozen=True, tag="MakeAnswer"):
     """Make a generation of the asset that answers a question. With `let_go`, earlier answers hold nothing back."""
 
     data: OfferedData
@@ -185,7 +185,7 @@ class MakeAnswer(msgspec.Struct, frozen=True, tag="MakeAnswer"):
     is_fifth_edition: bool
 
 
-class Remember(msgspec.Struct, frozen=True, tag="Remember"):
+class RecordResponseJob(msgspec.Struct, frozen=True, tag="Remember"):
     """Compare an answer with those that have left since it was made, and remember it. It is about to leave."""
 
     data: OfferedData
@@ -193,10 +193,19 @@ class Remember(msgspec.Struct, frozen=True, tag="Remember"):
     lacks_memory: bool
 
 
-Job: TypeAlias = Parse | Run | Describe | Look | CheckOffer | Recall | MakeAnswer | Remember
+Job: TypeAlias = (
+    ParseJob
+    | QueryJob
+    | DescribeJob
+    | ResultPreviewJob
+    | CheckOfferJob
+    | RebuildHistoryJob
+    | SiteResponseJob
+    | RecordResponseJob
+)
 
 
-class Done(msgspec.Struct, frozen=True, omit_defaults=True):
+class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """The answer to any job. If `code` is set, the job has failed.
 
     Attributes:
@@ -214,18 +223,18 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
     detail: str = ""
     private: str = ""
     names: list[list[str]] = []
-    context: ContextForm | None = None
+    context: StepMeasurement | None = None
     walls: list[str] = []
     worn: bool = False
     columns: list[tuple[str, str]] = []
     types: dict[str, dict[str, str]] = {}
-    notes: list[ColumnNoteForm] = []
+    notes: list[ColumnAnnotationSpec] = []
     rows: list[list[Any]] = []
     cut: str = ""
     bytes_exceeded: int = 0
     version: str = ""
     rows_made: int = 0
-    parts: list[LookPart] = []
+    parts: list[ResultPreviewSection] = []
     misfits: list[str] = []
     assumptions: list[str] = []
     withheld: list[tuple[str, str, str]] = []
@@ -234,10 +243,10 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
     figures_held: dict[str, int] = {}
     figures_max: int = 0
     lacks_memory: bool = False
-    file: FiguresFile | None = None
+    file: AggregatesFile | None = None
 
 
-class ProgramEndedError(ComityError):
+class JobProcessError(ComityError):
     """A program gave no answer. It was ended, and the next job starts it again."""
 
     def __init__(self, message: str, *, late: bool = False) -> None:
@@ -245,14 +254,14 @@ class ProgramEndedError(ComityError):
         self.late = late
 
 
-class Program:
+class JobProcess:
     """A program that answers each line of JSON with one line. It is started by the first job. One thread uses it."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._command, self._environment = command, environment
         self._process: subprocess.Popen[bytes] | None = None
 
-    def ask(self, job: object, within_s: float, is_stopped: Callable[[], bool]) -> Done:
+    def ask(self, job: object, within_s: float, is_stopped: Callable[[], bool]) -> JobResult:
         """Give the program a job. The program is ended as soon as `is_stopped` says so.
 
         Raises:
@@ -260,10 +269,10 @@ class Program:
         """
         try:
             line = self._answer(msgspec.json.encode(job), within_s, is_stopped)
-            return msgspec.json.decode(line, type=Done)
+            return msgspec.json.decode(line, type=JobResult)
         except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
             status = self.close()
-            raise ProgramEndedError(
+            raise JobProcessError(
                 f"{exc} (exit status {status})", late=isinstance(exc, TimeoutError)
             ) from exc
 

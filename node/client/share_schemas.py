@@ -28,7 +28,7 @@ class Share:
 
 
 @dataclass(frozen=True, slots=True)
-class ShareForm:
+class ShareRequest:
     """A request to add recipients to an asset's share or to remove them."""
 
     asset: str
@@ -76,7 +76,7 @@ class ShareState:
 
 
 @dataclass(frozen=True, slots=True)
-class FilePartAnswer:
+class FilePartResponse:
     """Whether the node stored the file part. It does not if the asset is no longer shared."""
 
     kept: bool
@@ -96,7 +96,7 @@ class PartnerFile:
 
 
 @dataclass(frozen=True, slots=True)
-class RangeForm:
+class FetchRangeRequest:
     """A request to the writer for the files of a permitted step's inputs, in sequence."""
 
     intent: str

@@ -14,19 +14,19 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.column_schemas import ColumnCopy
-from comity.node.client.evidence_schemas import ContextForm as ContextForm  # noqa: PLC0414
+from comity.node.client.evidence_schemas import StepMeasurement as StepMeasurement  # noqa: PLC0414
 from comity.node.client.export_schemas import ExportTerms
 from comity.node.client.key_transport import Recipient
 from comity.node.client.permit_values import PermitValues
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.reason_schemas import GovernanceForm as GovernanceForm  # noqa: PLC0414
-from comity.node.client.reason_schemas import ParameterForm as ParameterForm  # noqa: PLC0414
-from comity.node.client.reason_schemas import TermForm as TermForm  # noqa: PLC0414
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.reason_schemas import CodedReason as CodedReason  # noqa: PLC0414
+from comity.node.client.reason_schemas import GovernanceSummary as GovernanceSummary  # noqa: PLC0414
+from comity.node.client.reason_schemas import ParameterValue as ParameterValue  # noqa: PLC0414
 from comity.protocol.decision_inputs.column_classes import names_among, names_without
-from comity.protocol.decision_inputs.execution_modes import Way
+from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 from comity.protocol.exchange.partitioning import Partitioning
 
-ModeForm: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]
+OutcomeName: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]
 StepOutcome: TypeAlias = Literal["execute", "restrict", "defer", "refuse", "held", "ungoverned"]
 """`ungoverned`: no policy covers the step. `held`: too few members are connected; the node asks again by itself."""
 
@@ -37,7 +37,7 @@ SOURCE_FILES_MAX: Final = 20_000
 
 
 @dataclass(frozen=True, slots=True)
-class ColumnNoteForm:
+class ColumnAnnotationSpec:
     """The classes that a definition assigns to a column, and the input columns that it is derived from.
 
     The source `*` stands for all input columns.
@@ -49,7 +49,7 @@ class ColumnNoteForm:
 
 
 @dataclass(frozen=True, slots=True)
-class DatasetForm:
+class DatasetLocation:
     """A version's location in OpenLineage naming, such as `postgres://db:5432` and `shop.public.orders`."""
 
     namespace: str
@@ -57,23 +57,23 @@ class DatasetForm:
 
 
 @dataclass(frozen=True, slots=True)
-class TableReadForm:
+class TableReadRequest:
     """A table that a query reads, and the assets that its step declares."""
 
-    dataset: DatasetForm
+    dataset: DatasetLocation
     inputs: list[str]
     outputs: list[str]
 
 
 @dataclass(frozen=True, slots=True)
-class TableReadAnswer:
+class TableReadResponse:
     """The governed assets stored in the table, if the step declares none of them."""
 
     undeclared: list[str]
 
 
 @dataclass(frozen=True, slots=True)
-class FailureForm:
+class FailureRequest:
     """A report that a run failed under an intent. `codes` lists the causes if Comity stopped the step."""
 
     intent: str
@@ -82,14 +82,14 @@ class FailureForm:
 
 
 @dataclass(frozen=True, slots=True)
-class FailureAnswer:
+class FailureResponse:
     """The number of started outputs that the node will report as failed, or 0 if it does not send events."""
 
     starts: int
 
 
 @dataclass(frozen=True, slots=True)
-class ClassedKeys:
+class ClassifiedColumnKeys:
     """The hex keys of the input and output columns that have a given class."""
 
     column_class: str
@@ -98,7 +98,7 @@ class ClassedKeys:
 
 
 @dataclass(frozen=True, slots=True)
-class OutputForm:
+class OutputSpec:
     """An output that a step wants to write. `asset` is the ID without the member's domain, such as `released`.
 
     `columns` lists the declared columns. If the definition declares none, it is None and the policy's columns are used.
@@ -119,7 +119,7 @@ class OutputForm:
     """The assets that this output is derived from, which can be inputs or earlier outputs of the step. None means all
     inputs.
     """
-    column_notes: list[ColumnNoteForm] = field(default_factory=list[ColumnNoteForm])
+    column_notes: list[ColumnAnnotationSpec] = field(default_factory=list[ColumnAnnotationSpec])
     keeps_rows: bool = False
     """Whether rows from earlier versions may remain in the table. If so, its columns keep their classes."""
     is_unseen: bool = False
@@ -133,7 +133,7 @@ class OutputForm:
 
 
 @dataclass(frozen=True, slots=True)
-class InputForm:
+class InputSpec:
     """An input that a step will read. Use the full ID for a partner's asset: `clinic-north.example/released`.
 
     `sidecar` is the base64-encoded sidecar file stored next to the input. It lets the node verify the lineage even if
@@ -146,7 +146,7 @@ class InputForm:
 
 
 @dataclass(frozen=True, slots=True)
-class SourcesForm:
+class SourceManifest:
     """The code that produces each output, as identified in code reviews (docs/spec/reviews.md)."""
 
     lists: list[dict[str, str]] = field(default_factory=list[dict[str, str]])
@@ -165,30 +165,32 @@ class SourcesForm:
         wanted = {name: self.assets[name] for name in assets if self.assets.get(name)}
         used = {at for positions in wanted.values() for at in positions}
         if not all(0 <= at < len(self.lists) for at in used):
-            raise Refused(
+            raise RequestRefusedError(
                 "form_invalid",
                 "An asset in the request field `sources` refers to a file list that does not exist in the"
                 " request.",
                 422,
             )
         if sum(len(self.lists[at]) for at in used) > SOURCE_FILES_MAX:
-            raise Refused("form_invalid", f"`sources` can contain at most {SOURCE_FILES_MAX} files.", 422)
+            raise RequestRefusedError(
+                "form_invalid", f"`sources` can contain at most {SOURCE_FILES_MAX} files.", 422
+            )
         listed = {
             at: list_digest({path: id_in_form(digest, "sources") for path, digest in self.lists[at].items()})
             for at in used
         }
         return {name: source_digest(listed[at] for at in positions) for name, positions in wanted.items()}
 
-    def only(self, assets: Iterable[str]) -> SourcesForm:
+    def only(self, assets: Iterable[str]) -> SourceManifest:
         """The form for some of its assets."""
         wanted = {name: self.assets[name] for name in assets if name in self.assets}
         moved = {at: new for new, at in enumerate(sorted({at for old in wanted.values() for at in old}))}
         positions = {name: [moved[at] for at in old] for name, old in wanted.items()}
-        return SourcesForm([self.lists[at] for at in moved], positions)
+        return SourceManifest([self.lists[at] for at in moved], positions)
 
 
 @dataclass(frozen=True, slots=True)
-class PolicyTexts:
+class ProjectPolicyFiles:
     """A policy from a step's project. The node compares it with the active policies and does not record it."""
 
     path: str
@@ -202,7 +204,7 @@ class PolicyTexts:
 
 
 @dataclass(frozen=True, slots=True)
-class StepForm:
+class StepRequest:
     """A step's intent, as submitted by the pipeline integration.
 
     The node adds the output generations, the input records, the credentials, and its signature.
@@ -214,8 +216,8 @@ class StepForm:
     job: str
     code: str
     """The digest of the code that will run."""
-    outputs: list[OutputForm]
-    inputs: list[InputForm] = field(default_factory=list[InputForm])
+    outputs: list[OutputSpec]
+    inputs: list[InputSpec] = field(default_factory=list[InputSpec])
     checks: list[str] = field(default_factory=list[str])
     """The step's asset checks, each as `asset:check`. A step that only runs checks has no outputs."""
     location: str = ""
@@ -228,7 +230,7 @@ class StepForm:
     """
     ticket: str = ""
     """A base64-encoded launch ticket, signed with the credential's key. Not required for automation."""
-    context: ContextForm | None = None
+    context: StepMeasurement | None = None
     wait_s: float = 0.0
     """The maximum number of seconds to wait for a decision, up to 600."""
     continues: str = ""
@@ -245,13 +247,13 @@ class StepForm:
     """Other runs that were launched and are still in progress. They keep their permits."""
     together: bool = False
     """Whether the step writes either all outputs or none. If so, all outputs wait when one has an unmet requirement."""
-    sources: SourcesForm | None = None
+    sources: SourceManifest | None = None
     """The code for the outputs. If omitted, no code review applies to them."""
     follows: str = ""
     """The intent under which the step ran and detected `column_copies`. The new intent uses the same inputs."""
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     """The output columns in which the step detected values from classified input columns."""
-    policies: list[PolicyTexts] = field(default_factory=list[PolicyTexts])
+    policies: list[ProjectPolicyFiles] = field(default_factory=list[ProjectPolicyFiles])
     """The policies in the step's project."""
 
 
@@ -262,17 +264,17 @@ class PermittedOutput:
     asset: str
     """The fully qualified asset ID."""
     partition: str
-    mode: ModeForm
+    mode: OutcomeName
     columns: list[str]
     """The columns that may be written, in declared order. Empty if the output is not a table."""
     all_columns: bool
-    obligations: list[TermForm] = field(default_factory=list[TermForm])
+    obligations: list[CodedReason] = field(default_factory=list[CodedReason])
     withheld_keys: str = ""
     """If the output declares no columns, the hex keys of the classified columns that it must not contain."""
     values: PermitValues | None = field(default=None, compare=False, repr=False)
     """Always null in responses. The step requests these values before it runs if an obligation needs a key or a list.
     """
-    classed: list[ClassedKeys] = field(default_factory=list[ClassedKeys], compare=False)
+    classed: list[ClassifiedColumnKeys] = field(default_factory=list[ClassifiedColumnKeys], compare=False)
     """The classes that an output column could lose by being renamed."""
     ended: dict[str, str] = field(default_factory=dict[str, str], compare=False)
     """The classified columns from the inputs and the policy that are not in `columns`, each with a class. A name may be
@@ -314,41 +316,41 @@ class PermittedOutput:
 
 
 @dataclass(frozen=True, slots=True)
-class SlotForm:
+class PartitionReference:
     """One partition of an asset, identified by its full ID. `partition` is empty for an unpartitioned asset."""
 
     asset: str
     partition: str = ""
 
 
-WayOutcome: TypeAlias = Literal["execute", "restrict", "confirm", "defer", "refuse"]
+PredictedOutcome: TypeAlias = Literal["execute", "restrict", "confirm", "defer", "refuse"]
 """The outcome that the node foresees. `restrict`: a part is permitted. `confirm`: only a person's approval is
 missing."""
 
 
 @dataclass(frozen=True, slots=True)
-class WayTried:
+class ExecutionModePrediction:
     """An execution mode and the outcome that this node predicted for it."""
 
-    way: Way
-    outcome: WayOutcome
+    way: ExecutionMode
+    outcome: PredictedOutcome
     chosen: bool = False
-    causes: list[TermForm] = field(default_factory=list[TermForm])
-    needs: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
+    needs: list[CodedReason] = field(default_factory=list[CodedReason])
 
 
 @dataclass(frozen=True, slots=True)
-class LeftOut:
+class OmittedOutput:
     """An output that was not permitted, with the members' reasons."""
 
     asset: str
     """The fully qualified asset ID."""
-    causes: list[TermForm] = field(default_factory=list[TermForm])
-    needs: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
+    needs: list[CodedReason] = field(default_factory=list[CodedReason])
 
 
 @dataclass(frozen=True, slots=True)
-class StepAnswer:
+class StepResponse:
     """The status of a step's intent."""
 
     intent: str
@@ -356,23 +358,23 @@ class StepAnswer:
     outputs: list[PermittedOutput] = field(default_factory=list[PermittedOutput])
     permit: str = ""
     expires: int = 0
-    causes: list[TermForm] = field(default_factory=list[TermForm])
-    needs: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
+    needs: list[CodedReason] = field(default_factory=list[CodedReason])
     votes: dict[str, str] = field(default_factory=dict[str, str])
     """Each member's vote on the latest vote request, or `silent` if it did not respond."""
     governed_inputs: list[str] | None = None
     """The fully qualified IDs of the inputs whose content is verified before use. None means all inputs."""
-    way: Way = "staged"
+    way: ExecutionMode = "staged"
     """The execution mode."""
-    ways: list[WayTried] = field(default_factory=list[WayTried])
+    ways: list[ExecutionModePrediction] = field(default_factory=list[ExecutionModePrediction])
     """The execution modes that the node considered, lowest impact first. Empty if there was no choice."""
     way_reason: str = ""
     """Why the node chose this execution mode. Empty if there was no choice."""
-    left_waiting: list[SlotForm] = field(default_factory=list[SlotForm])
+    left_waiting: list[PartitionReference] = field(default_factory=list[PartitionReference])
     """Outputs that were not refused but are omitted from the permit because of an unmet requirement. A step that
     requests only such an output waits until the requirement is met.
     """
-    left_out: list[LeftOut] = field(default_factory=list[LeftOut])
+    left_out: list[OmittedOutput] = field(default_factory=list[OmittedOutput])
     """All outputs that were omitted from the permit or refused. If the step is still waiting after `wait_s`, this lists
     all of its outputs.
     """
@@ -411,12 +413,12 @@ class StepAnswer:
     """
 
     @property
-    def waits_for(self) -> list[TermForm]:
+    def waits_for(self) -> list[CodedReason]:
         """The reasons why an undecided step waits, for people: declined approvals, needs, and why vouchers lack."""
         return [*self.declined, *self.needs, *(term for term in self.causes if term.code in _VOUCHER_LACKS)]
 
     @property
-    def declined(self) -> list[TermForm]:
+    def declined(self) -> list[CodedReason]:
         """The causes that name who declined to approve."""
         return [cause for cause in self.causes if cause.code == "approval_declined"]
 
@@ -434,7 +436,7 @@ _VOUCHER_LACKS = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class StartForm:
+class StartRequest:
     """A request to start work on an output. The node responds once the start record is on disk.
 
     `run` is the orchestrator's ID for the run that does the work, and defaults to the intent's run. `resumes` is the
@@ -459,7 +461,7 @@ class StartForm:
 
 
 @dataclass(frozen=True, slots=True)
-class StartAnswer:
+class StartResponse:
     """The start record and the attempt number.
 
     If the latest version was rolled back, `put_back` is the digest of the version that is current instead. The store
@@ -469,14 +471,14 @@ class StartAnswer:
     start: str
     attempt: int
     put_back: str = ""
-    also: list[StartAnswer] = field(default_factory=list["StartAnswer"])
+    also: list[StartResponse] = field(default_factory=list["StartResponse"])
     """The start records for the additional partitions, in order, up to the first one that cannot start."""
     key: bytes = field(default=b"", repr=False)
     """If the policy seals the output, its file header and key, encrypted for the recipient."""
 
 
 @dataclass(frozen=True, slots=True)
-class ReadForm:
+class ReadRequest:
     """A request to verify an input before it is deserialized, containing its digest and its sidecar.
 
     For a read outside a governed step, `intent` is empty. The node then verifies the data without recording a use.
@@ -508,7 +510,7 @@ class ReadForm:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadAnswer:
+class ReadResponse:
     """Whether the data may be used and, if not, why. `actuation` is the materialization record that it matches.
 
     `rows` is the row count in that record. Compare it before you build the table. `sidecar` is returned for one of your
@@ -520,7 +522,7 @@ class ReadAnswer:
 
     admitted: bool
     actuation: str = ""
-    causes: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
     rows: int | None = None
     sidecar: str = ""
     put_back: str = ""
@@ -539,7 +541,7 @@ class ReadAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class WithheldForm:
+class WithheldData:
     """Data withheld by an obligation. `values` is stored only on this node and is not included in any record."""
 
     obligation: str
@@ -549,7 +551,7 @@ class WithheldForm:
 
 
 @dataclass(frozen=True, slots=True)
-class ActuationForm:
+class MaterializationRequest:
     """The result of the work on a started output."""
 
     intent: str
@@ -562,14 +564,14 @@ class ActuationForm:
     rows: int = 0
     columns: list[str] = field(default_factory=list[str])
     duration_ms: int = 0
-    withheld: list[WithheldForm] = field(default_factory=list[WithheldForm])
+    withheld: list[WithheldData] = field(default_factory=list[WithheldData])
     bound_by: Literal["", "nothing", "table", "value"] = ""
     """What `digest` covers. Empty means the raw bytes. For other values, see `Content.bound_by` in
     docs/spec/execution.md.
     """
-    also: list[ActuationForm] = field(default_factory=list["ActuationForm"])
+    also: list[MaterializationRequest] = field(default_factory=list["MaterializationRequest"])
     """Additional versions of the asset to record with this one, up to `STARTED_TOGETHER_MAX`."""
-    dataset: DatasetForm | None = None
+    dataset: DatasetLocation | None = None
     """The version's location, for OpenLineage. It is stored only on this node and is not included in any record."""
     subjects: str = ""
     """The digest of the version's data subject index, which must already be uploaded. Empty if there is no index."""
@@ -595,21 +597,21 @@ class ActuationForm:
 
 
 @dataclass(frozen=True, slots=True)
-class ActuationAnswer:
+class MaterializationResponse:
     """The materialization record, and the base64-encoded sidecar to store next to the data."""
 
     actuation: str
     sidecar: str
-    also: list[ActuationAnswer] = field(default_factory=list["ActuationAnswer"])
+    also: list[MaterializationResponse] = field(default_factory=list["MaterializationResponse"])
     """The results for the additional versions, in order, up to the first one that was not recorded."""
-    not_shared: list[TermForm] = field(default_factory=list[TermForm])
+    not_shared: list[CodedReason] = field(default_factory=list[CodedReason])
     """For a shared asset, why some or all recipients cannot fetch these versions."""
     warnings: list[str] = field(default_factory=list[str])
     """Warnings about the recorded asset, for the step's log."""
 
 
 @dataclass(frozen=True, slots=True)
-class DiscardForm:
+class DiscardRequest:
     """A staged result that is discarded because it exceeds its permit, with the reasons."""
 
     intent: str
@@ -618,7 +620,7 @@ class DiscardForm:
     digest: str
     size: int
     media_type: str
-    causes: list[TermForm]
+    causes: list[CodedReason]
     partition: str = ""
     rows: int = 0
     columns: list[str] = field(default_factory=list[str])
@@ -627,7 +629,7 @@ class DiscardForm:
 
 
 @dataclass(frozen=True, slots=True)
-class DiscardAnswer:
+class DiscardResponse:
     """The staged result's record, and the record that explains why it was discarded."""
 
     actuation: str
@@ -644,7 +646,7 @@ class InputRead:
 
 
 @dataclass(frozen=True, slots=True)
-class RefusalForm:
+class RefusalRequest:
     """A step that the pipeline integration refused without a vote, with the message that Dagster shows.
 
     If `inputs` is set, the step's own function failed instead. The node stores that report only if data was withheld
@@ -661,7 +663,7 @@ class RefusalForm:
 
 
 @dataclass(frozen=True, slots=True)
-class RefusalAnswer:
+class RefusalResponse:
     """The node's time in Unix seconds, and a message for each input from which data was withheld."""
 
     at: int
@@ -669,7 +671,7 @@ class RefusalAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class CheckForm:
+class CheckRequest:
     """The result of an orchestrator's check on one version of an asset.
 
     `actuation` is the version's ID. A failed check with the severity `warn` does not block use of the version.
@@ -687,7 +689,7 @@ class CheckForm:
 
 
 @dataclass(frozen=True, slots=True)
-class CheckAnswer:
+class CheckResponse:
     """The observation that records the result, and whether voters accept your organization's reports on the version."""
 
     observation: str
@@ -695,17 +697,17 @@ class CheckAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class VerificationForm:
+class VerificationRequest:
     """A report on a version. `name` is an asset with its partition, or a materialization record ID."""
 
     name: str
     outcome: Literal["passed", "failed"]
     partition: str | None = None
-    checks: list[TermForm] = field(default_factory=list[TermForm])
+    checks: list[CodedReason] = field(default_factory=list[CodedReason])
 
 
 @dataclass(frozen=True, slots=True)
-class VerificationAnswer:
+class VerificationResponse:
     """The record and its subject. `counts` is true if verification failed and voters accept your report."""
 
     verification: str
@@ -717,14 +719,14 @@ class VerificationAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class WithdrawalForm:
+class WithdrawalRequest:
     """The ID of a verification, observation, or intent from this node to withdraw."""
 
     record: str
 
 
 @dataclass(frozen=True, slots=True)
-class WithdrawalAnswer:
+class WithdrawalResponse:
     """The revocation, and the record that it withdraws."""
 
     revocation: str
@@ -732,7 +734,7 @@ class WithdrawalAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class WeightTerm:
+class WeightComponent:
     """A component of an intent's weight, in parts per million. The codes are listed in docs/spec/weighting.md."""
 
     code: str
@@ -741,31 +743,31 @@ class WeightTerm:
 
 
 @dataclass(frozen=True, slots=True)
-class Weighed:
+class AssetWeight:
     """The weight of the work on one asset. `checks` lists the checks that its inputs passed, as named in rules."""
 
     asset: str
     ppm: int
-    terms: list[WeightTerm] = field(default_factory=list[WeightTerm])
+    terms: list[WeightComponent] = field(default_factory=list[WeightComponent])
     checks: list[str] = field(default_factory=list[str])
 
 
 @dataclass(frozen=True, slots=True)
-class ExplainAnswer:
+class ExplainResponse:
     """The predicted decision. Each entry in `lifts` is a minimal set of requirements that would unblock the step."""
 
     outcome: StepOutcome
     outputs: list[PermittedOutput] = field(default_factory=list[PermittedOutput])
-    causes: list[TermForm] = field(default_factory=list[TermForm])
-    needs: list[TermForm] = field(default_factory=list[TermForm])
-    lifts: list[list[TermForm]] = field(default_factory=list[list[TermForm]])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
+    needs: list[CodedReason] = field(default_factory=list[CodedReason])
+    lifts: list[list[CodedReason]] = field(default_factory=list[list[CodedReason]])
     tier: int = 0
     """The assumed trust tier of the process, or 0 if the node evaluated the evidence in the request."""
-    way: Way = "staged"
+    way: ExecutionMode = "staged"
     """The execution mode that the node would choose."""
-    ways: list[WayTried] = field(default_factory=list[WayTried])
+    ways: list[ExecutionModePrediction] = field(default_factory=list[ExecutionModePrediction])
     """The execution modes that the node considered, lowest impact first. Empty if there is no choice."""
-    weights: list[Weighed] = field(default_factory=list[Weighed])
+    weights: list[AssetWeight] = field(default_factory=list[AssetWeight])
     """One entry for each asset that would be materialized."""
     way_reason: str = ""
     """Why the node would choose this execution mode, as in `StepAnswer`."""
@@ -778,7 +780,7 @@ class ExplainAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class PublishedForm:
+class PublicationRequest:
     """A version that is copied to partners."""
 
     actuation: str
@@ -801,7 +803,7 @@ class PartnerAsset:
     media_type: str
     generation: int
     made_at: int
-    governance: GovernanceForm
+    governance: GovernanceSummary
     partition: str = ""
     rows: int = 0
     columns: list[str] = field(default_factory=list[str])
@@ -819,3 +821,33 @@ class PartnerAsset:
     """The writer's partitioning, if known. Set only on the first row for each asset."""
     is_truncated: bool = False
     """Whether the asset has partitions that this listing omits."""
+
+
+# Aliases for the names in earlier releases.
+ActuationAnswer = MaterializationResponse
+ActuationForm = MaterializationRequest
+CheckAnswer = CheckResponse
+CheckForm = CheckRequest
+ColumnNoteForm = ColumnAnnotationSpec
+DiscardAnswer = DiscardResponse
+DiscardForm = DiscardRequest
+ExplainAnswer = ExplainResponse
+InputForm = InputSpec
+LeftOut = OmittedOutput
+OutputForm = OutputSpec
+PublishedForm = PublicationRequest
+ReadAnswer = ReadResponse
+ReadForm = ReadRequest
+RefusalAnswer = RefusalResponse
+RefusalForm = RefusalRequest
+SourcesForm = SourceManifest
+StartAnswer = StartResponse
+StartForm = StartRequest
+StepAnswer = StepResponse
+StepForm = StepRequest
+VerificationAnswer = VerificationResponse
+VerificationForm = VerificationRequest
+WayTried = ExecutionModePrediction
+WithdrawalAnswer = WithdrawalResponse
+WithdrawalForm = WithdrawalRequest
+WithheldForm = WithheldData

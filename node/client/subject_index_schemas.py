@@ -7,7 +7,7 @@ from typing import Literal, TypedDict
 
 
 @dataclass(frozen=True, slots=True)
-class IndexKeyForm:
+class IndexKeyRequest:
     """A version that a step has started to write and that contains decisions about individuals."""
 
     start: str
@@ -15,7 +15,7 @@ class IndexKeyForm:
 
 
 @dataclass(frozen=True, slots=True)
-class IndexKeyAnswer:
+class IndexKeyResponse:
     """The key for a version's index and the salt that it is derived from, both in hex."""
 
     salt: str
@@ -23,7 +23,7 @@ class IndexKeyAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class IndexPartForm:
+class IndexPartRequest:
     """A part of a version's index. Parts must be sent in order."""
 
     start: str
@@ -36,7 +36,7 @@ class IndexPartForm:
 
 
 @dataclass(frozen=True, slots=True)
-class IndexPartAnswer:
+class IndexPartResponse:
     """Whether the node has the entire index on disk."""
 
     complete: bool

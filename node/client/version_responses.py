@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from typing import Literal, TypeAlias, TypedDict, final
 
-from comity.node.client.responses import Restriction, Term
-from comity.node.client.step_schemas import ParameterForm, StepOutcome
-from comity.protocol.bodies.engine_media_types import Enforced
-from comity.protocol.decision_inputs.execution_modes import Way
+from comity.node.client.responses import ReasonEntry, Restriction
+from comity.node.client.step_schemas import ParameterValue, StepOutcome
+from comity.protocol.bodies.engine_media_types import EnforcementDetails
+from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 
-WrongState: TypeAlias = Literal["barred", "marked", "quarantined", "rolled_back"]
+InvalidationState: TypeAlias = Literal["barred", "marked", "quarantined", "rolled_back"]
 """`barred`: nobody uses the version until the report against it is withdrawn. Its writer has not taken it back."""
 
 
@@ -38,7 +38,7 @@ class VersionGovernance(TypedDict):
     """The obligations that applied when the version and its inputs were created."""
 
 
-class AuthorityMark(TypedDict):
+class LaterProblem(TypedDict):
     """A problem discovered after a version was created. The version remains valid."""
 
     record: str
@@ -93,7 +93,7 @@ class WithheldPage(TypedDict):
     """The number of entries to skip to get the next page, or 0 on the last page."""
 
 
-class PermittedAs(Enforced, total=False):
+class VersionPermitFields(EnforcementDetails, total=False):
     """How the permit allowed a version. Missing if this node does not hold permit and intent."""
 
     mode: str
@@ -103,11 +103,11 @@ class PermittedAs(Enforced, total=False):
     columns that the permit does not allow, or the input columns that it withholds by class. Empty for a table that
     Comity only checked. Omitted if this node does not have the permit.
     """
-    obligations: list[Term]
+    obligations: list[ReasonEntry]
     """The permit's obligations. Omitted if this node does not have the permit."""
 
 
-class ForeignVersion(TypedDict):
+class PredecessorVersion(TypedDict):
     """The version with the same content in a predecessor coalition."""
 
     coalition: str
@@ -116,7 +116,7 @@ class ForeignVersion(TypedDict):
     """The ID of the version's materialization record in that coalition."""
 
 
-class CrossedData(TypedDict):
+class CrossCoalitionInput(TypedDict):
     """Input data whose records exist only in another of the writer's coalitions."""
 
     origin: str
@@ -154,12 +154,12 @@ class VouchedData(TypedDict):
     """The ID of the voucher."""
 
 
-class KnownOfVersion(TypedDict, total=False):
+class VersionContextFields(TypedDict, total=False):
     """Facts from other records than that of the version. They are missing if this node does not hold the record."""
 
-    foreign: ForeignVersion
+    foreign: PredecessorVersion
     """The same content in the predecessor coalition, if the organization has linked it."""
-    crossings: list[CrossedData]
+    crossings: list[CrossCoalitionInput]
     """The data from other coalitions that the version was derived from. Omitted if there is none."""
     vouched: list[VouchedData]
     """The vouchers that its permit depends on. Omitted if there are none."""
@@ -178,11 +178,11 @@ class KnownOfVersion(TypedDict, total=False):
     adopted: bool
     """Whether the version is existing data recorded by `comity adopt`. Omitted if this node does not have the intent.
     """
-    marks: list[AuthorityMark]
+    marks: list[LaterProblem]
     """Problems that were discovered later. Omitted if this node does not have the intent."""
 
 
-class MadeVersion(KnownOfVersion, PermittedAs):
+class LineageVersion(VersionContextFields, VersionPermitFields):
     """A version in a lineage."""
 
     actuation: str
@@ -233,7 +233,7 @@ class Lineage(TypedDict):
     """The fully qualified asset ID."""
     partition: str
     """The partition key."""
-    actuations: list[MadeVersion]
+    actuations: list[LineageVersion]
     """The version and its nearest ancestors, up to 2,000, or the versions that match the filters."""
     next: str
     """The value to pass to `--before` for the next page of matching versions. Empty on the last page."""
@@ -276,7 +276,7 @@ class ReportedCheck(TypedDict):
 
     code: str
     """The stable code."""
-    parameters: dict[str, ParameterForm]
+    parameters: dict[str, ParameterValue]
     """The code's parameters."""
     rule: str
     """The ID of the policy's rule; usually empty."""
@@ -326,7 +326,7 @@ class VersionReports(TypedDict):
     """The reports, oldest first."""
 
 
-class StandingVersion(TypedDict):
+class FallbackVersion(TypedDict):
     """The version that is used instead."""
 
     actuation: str
@@ -335,7 +335,7 @@ class StandingVersion(TypedDict):
     """The generation (version number)."""
 
 
-class WrongVersionDetails(TypedDict):
+class InvalidatedVersionDetails(TypedDict):
     """A version that was invalidated."""
 
     actuation: str
@@ -348,13 +348,13 @@ class WrongVersionDetails(TypedDict):
     """The generation (version number)."""
     member: str
     """The organization that wrote the version."""
-    state: WrongState
+    state: InvalidationState
     """`barred` (cannot be used), `marked` (tainted), `quarantined`, or `rolled_back`."""
     at: int
     """When the latest report was signed."""
-    causes: list[Term]
+    causes: list[ReasonEntry]
     """The reports. Each has a `member` parameter that identifies who published it."""
-    stands: StandingVersion | None
+    stands: FallbackVersion | None
     """The version that is used instead. Null if there is none."""
     message: str
     """A description of what happened to the version."""
@@ -378,7 +378,7 @@ class AdoptedAsset(TypedDict):
     """Whether the records include a content hash, so that later changes are detected."""
 
 
-class NotAdopted(TypedDict):
+class SkippedAsset(TypedDict):
     """A selected asset, or some of its partitions, that was not adopted."""
 
     asset: str
@@ -402,11 +402,11 @@ class AdoptionReport(TypedDict):
     """The assets that were adopted."""
     known: int
     """The number of versions that already had lineage."""
-    left_out: list[NotAdopted]
+    left_out: list[SkippedAsset]
     """The assets that were not adopted."""
-    causes: list[Term]
+    causes: list[ReasonEntry]
     """Why the outcome is not `execute`."""
-    needs: list[Term]
+    needs: list[ReasonEntry]
     """If the outcome is `defer`, the requirements that would help unblock it."""
 
 
@@ -471,7 +471,7 @@ class OnwardDelivery(TypedDict):
     """When the most recent of these versions was first delivered."""
 
 
-class ResultLook(TypedDict):
+class ResultPreviewEntry(TypedDict):
     """A preview of the rows of a result that was awaiting approval."""
 
     who: str
@@ -523,7 +523,7 @@ class AssetUses(TypedDict):
     """The number of additional copies that are not listed."""
     onward: list[OnwardDelivery]
     """The onward deliveries that this node has records of, most recent first."""
-    looks: list[ResultLook]
+    looks: list[ResultPreviewEntry]
     """The previews of result rows by people in your organization, most recent first."""
     looks_more: int
     """The number of additional previews that are not listed."""
@@ -533,7 +533,7 @@ class AssetUses(TypedDict):
     """Notes about uses that this node cannot see."""
 
 
-class MadeFrom(TypedDict):
+class DerivedAsset(TypedDict):
     """An asset that was derived from another asset, directly or indirectly."""
 
     asset: str
@@ -554,7 +554,7 @@ class MadeFrom(TypedDict):
     """The members that received copies of these versions. `*` stands for every member."""
 
 
-class OutOfDate(TypedDict):
+class OutOfDateAsset(TypedDict):
     """The versions of one asset that are out of date because of a withdrawal."""
 
     asset: str
@@ -573,16 +573,16 @@ class OutOfDate(TypedDict):
     """The number of versions for which the writer has signed a record that no file remains in its store."""
 
 
-class AssetsMade(TypedDict):
+class DerivedAssetsResponse(TypedDict):
     """The assets derived from an asset."""
 
     asset: str
     """The fully qualified asset ID."""
     partition: str
     """The requested partition. Empty for all partitions."""
-    made: list[MadeFrom]
+    made: list[DerivedAsset]
     """The derived assets, nearest first."""
-    out_of_date: list[OutOfDate]
+    out_of_date: list[OutOfDateAsset]
     """The assets that have out-of-date versions, among the derived assets and the source asset itself."""
     unknown: list[str]
     """Notes about assets that this node cannot see."""
@@ -617,7 +617,7 @@ class ExecOutput(TypedDict):
     """
     actuation: str
     """The ID of the output's materialization record. Empty if there is none."""
-    causes: list[Term]
+    causes: list[ReasonEntry]
     """Why the output was not committed."""
     columns_withheld: list[str]
     """The columns that the command wrote and Comity removed."""
@@ -638,13 +638,13 @@ class ExecReport(TypedDict):
     """The run ID. To resume a deferred run, pass it to `--run`."""
     permit: str
     """The ID of the permit. Empty if there is none."""
-    way: Way
+    way: ExecutionMode
     """The execution mode: `dry_run`, `sampled`, `isolated`, or `staged`."""
     status: int | None
     """The exit status of the command. Null if the command was not started."""
-    causes: list[Term]
+    causes: list[ReasonEntry]
     """Why the outcome is not `execute`."""
-    needs: list[Term]
+    needs: list[ReasonEntry]
     """The unmet requirements, such as an approval."""
     votes: dict[str, str]
     """Each member's vote, `silent` if it did not respond, or a code that explains why it did not vote."""

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.epoch_signing import epoch_of
-from comity.node.core.covered_assets import Reach
+from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 
@@ -31,36 +31,38 @@ HEADS_READ_MAX: Final = 200_000
 """Partitions that are read to find the assets of one domain. If there are more, the whole domain counts."""
 
 
-def read_note(home: Home) -> Reach | None:
+def read_note(home: NodeDirectory) -> CoalitionCoverage | None:
     """The note of a coalition; None if it is missing or damaged."""
     try:
-        return msgspec.json.decode(read_file(home.reach, NOTE_BYTES_MAX)[0], type=Reach)
+        return msgspec.json.decode(read_file(home.reach, NOTE_BYTES_MAX)[0], type=CoalitionCoverage)
     except (ConfigError, msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
 
 
-def write_note(home: Home, reach: Reach) -> None:
+def write_note(home: NodeDirectory, reach: CoalitionCoverage) -> None:
     """Raises: ConfigError: the note cannot be written."""
     if reach != read_note(home):
         write_file(home.reach, msgspec.json.encode(reach, order="deterministic"))
 
 
-def reach_of(home: Home) -> Reach:
+def reach_of(home: NodeDirectory) -> CoalitionCoverage:
     """The reach of a coalition that is not open: its note, and what its file adds if that can be read."""
     reach = read_note(home)
     with suppress(ConfigError):
         return _with_file(reach, home, read_coalition(home.coalition))
-    return reach or Reach(home.within[:16] or "first", home.within)
+    return reach or CoalitionCoverage(home.within[:16] or "first", home.within)
 
 
-def _with_file(reach: Reach | None, home: Home, file: CoalitionFile) -> Reach:
+def _with_file(
+    reach: CoalitionCoverage | None, home: NodeDirectory, file: CoalitionFile
+) -> CoalitionCoverage:
     from comity.node.coalition.epoch_view import bodies_missing, policies_of
 
     if file.coalition is None or not file.epochs or bodies_missing(file, file.epochs[-1]):
         raise ConfigError(f"{home.coalition} doesn't contain the policies for its latest epoch.")
     if reach is None:
         has_run = home.store_at(read_config(home.config).store).exists() or home.has_run.exists()
-        reach = Reach(file.name, file.coalition.hex(), assets=None if has_run else frozenset())
+        reach = CoalitionCoverage(file.name, file.coalition.hex(), assets=None if has_run else frozenset())
     policies = policies_of(file, file.epochs[-1]).values()
     members = (member for epoch in file.epochs for member in epoch_of(epoch).members)
     return replace(
@@ -70,12 +72,12 @@ def _with_file(reach: Reach | None, home: Home, file: CoalitionFile) -> Reach:
     )
 
 
-class CoveredAssetsKeeper:
+class CoverageFileUpdater:
     """Keeps the note of an open coalition up to date. It runs in the worker's thread."""
 
-    def __init__(self, home: Home) -> None:
+    def __init__(self, home: NodeDirectory) -> None:
         self._home = home
-        self._reach: Reach | None = None
+        self._reach: CoalitionCoverage | None = None
 
     def follow(self, core: CoalitionCore) -> None:
         """Note the policies in force, if the home has several coalitions.
@@ -87,7 +89,7 @@ class CoveredAssetsKeeper:
         if governance is None or not self._home.has_several:
             return
         patterns = frozenset(rule.pattern for bundle in governance.bundles for rule in bundle.policy.assets)
-        reach = Reach(
+        reach = CoalitionCoverage(
             core.name, core.coalition.hex(), patterns, frozenset(core.holdings.domains), frozenset()
         )
         if self._reach is not None and replace(self._reach, assets=frozenset()) == reach:
@@ -114,6 +116,6 @@ class CoveredAssetsKeeper:
         if reach is not None and (new := {asset for asset in assets if not reach.covers(asset)}):
             self._keep(replace(reach, assets=frozenset(new.union(reach.assets or ()))))
 
-    def _keep(self, reach: Reach) -> None:
+    def _keep(self, reach: CoalitionCoverage) -> None:
         write_note(self._home, reach)
         self._reach = reach

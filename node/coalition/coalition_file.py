@@ -51,8 +51,8 @@ from comity.protocol.serialization.kinds import KINDS
 from comity.protocol.serialization.toml_document import (
     COALITION,
     Field,
-    Key,
-    MisfitError,
+    InconsistentConfigError,
+    KeyPath,
     TomlDocument,
     TomlFormat,
     parse_toml,
@@ -148,7 +148,7 @@ class CoalitionFile:
         object.__setattr__(self, "records", tuple(sorted(self.records, key=lambda record: record.id)))
         problem = next(_problems(self), None)
         if problem is not None:
-            raise MisfitError(*problem)
+            raise InconsistentConfigError(*problem)
 
     def of_kind(self, kind: str) -> tuple[SignedRecord, ...]:
         return tuple(record for record in self.records if record.header.kind == kind)
@@ -227,7 +227,7 @@ _FORM: Final = {
 # Whether the parts fit
 
 
-def _problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
+def _problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     """Yield the problems of a file, each with the key where it is."""
     for name, value, form in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
         if not has_form(value, form):
@@ -239,7 +239,7 @@ def _problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
         yield ("records",), str(exc)
 
 
-def _record_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
+def _record_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     if len({record.id for record in file.records}) != len(file.records):
         yield ("records",), "the same record is listed more than once"
     for record in file.records:
@@ -266,7 +266,7 @@ def _record_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
         yield ("draft",), "the draft is not a valid successor to the latest epoch in this file"
 
 
-def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
+def _member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     entries = {entry.id: entry for entry in file.members}
     if len(entries) != len(file.members):
         ids = [entry.id for entry in file.members]
@@ -285,7 +285,7 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
         yield _unlisted_member_problem(member_id, sorted(entries.keys() - in_epochs.keys()))
     nodes: set[str] = set()
     for entry in file.members:
-        key: Key = ("members", entry.id)
+        key: KeyPath = ("members", entry.id)
         if not has_form(msgspec.to_builtins(entry.member(), builtin_types=(bytes,)), Member):
             yield key, "invalid member entry; expected a lowercase ID, 1 to 8 keys, and namespaces"
         if entry.id in in_epochs and entry.member() not in in_epochs[entry.id]:
@@ -299,7 +299,7 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
             yield from ((key, problem) for problem in _node_problems(file, entry, node))
 
 
-def _unlisted_member_problem(member_id: str, others: list[str]) -> tuple[Key, str]:
+def _unlisted_member_problem(member_id: str, others: list[str]) -> tuple[KeyPath, str]:
     """`others` are the listed names that the epoch record lacks. One of them may be a misspelling of the member."""
     near = difflib.get_close_matches(member_id, others, n=1)
     if near:
@@ -370,7 +370,7 @@ def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> Coalit
             records=tuple(chain.from_iterable(records.values())),
             draft=values.get("draft"),
         )
-    except MisfitError as exc:
+    except InconsistentConfigError as exc:
         # The file has members by their position in the list, not by their id.
         places = (("members", i) for i, entry in enumerate(members) if exc.key == ("members", entry.id))
         raise document.error(next(places, exc.key), exc.problem) from exc

@@ -20,8 +20,8 @@ from comity.attestation.policy.rules import examine
 from comity.node.client.problems import first_of
 from comity.node.coalition.cedar_patterns import condition_for
 from comity.node.coalition.export_settings import BY_CLASS, has_list
-from comity.node.coalition.policy_file_keys import AssetEntry, Coarseness, GroupEntry, ListEntry
-from comity.node.coalition.protections import DROPPED, Protections, classes_in, examples_of
+from comity.node.coalition.policy_file_keys import AssetEntry, GeneralizationSpec, GroupEntry, ListEntry
+from comity.node.coalition.protections import DROPPED, AssetProtections, classes_in, examples_of
 from comity.node.coalition.warnings import FileWarning, warning_at
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy
 from comity.protocol.bodies.outcome import Parameter
@@ -53,7 +53,7 @@ from comity.protocol.serialization.name_escaping import (
     column_in_term,
     column_spelled,
 )
-from comity.protocol.serialization.toml_document import Key, TomlDocument
+from comity.protocol.serialization.toml_document import KeyPath, TomlDocument
 
 # Don't reword BASE_RULES, PERSONAL_RULE (including their Cedar comments), STANDARD_SENTENCES, or _VERBS. They are
 # compiled into signed policies and compared exactly. See tests/node/coalition/test_signed_wording.py.
@@ -104,7 +104,7 @@ def standard_rules(assets: Sequence[AssetRule]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class EntrySetting:
     """One key of an entry. `values` has each column or class as it is written, with what the line says of it."""
 
     position: int
@@ -112,7 +112,7 @@ class Line:
     values: Mapping[str, Any]
 
     @property
-    def key(self) -> Key:
+    def key(self) -> KeyPath:
         return "assets", self.position, self.verb
 
     @property
@@ -125,7 +125,7 @@ class Line:
 
 
 @dataclass(slots=True)
-class Lines:
+class CompiledSettings:
     """The lines of a policy file, and the parts of the policy that follow from them.
 
     Attributes:
@@ -139,14 +139,14 @@ class Lines:
     assets: tuple[AssetRule, ...] = ()
     rules: str = ""
     sentences: dict[str, str] = field(default_factory=dict[str, str])
-    by_start: dict[int, Line] = field(default_factory=dict[int, Line])
+    by_start: dict[int, EntrySetting] = field(default_factory=dict[int, EntrySetting])
     patterns: dict[str, str] = field(default_factory=dict[str, str])
     warnings: list[FileWarning] = field(default_factory=list[FileWarning])
 
-    def __iter__(self) -> Iterator[Line]:
+    def __iter__(self) -> Iterator[EntrySetting]:
         return iter({line.key: line for line in self.by_start.values()}.values())
 
-    def _line_of(self, problem: LintProblem) -> Line | None:
+    def _line_of(self, problem: LintProblem) -> EntrySetting | None:
         is_of_all = problem.code == "text_too_long"
         return self.by_start.get(
             max((at for at in self.by_start if is_of_all or at <= problem.line), default=0)
@@ -175,7 +175,7 @@ class Lines:
                 self.warnings.append(warning)
 
     def add_rule(
-        self, line: Line, entry: AssetRule, obliges: Sequence[str], more: str = "", below: str = ""
+        self, line: EntrySetting, entry: AssetRule, obliges: Sequence[str], more: str = "", below: str = ""
     ) -> None:
         """Add a rule on the entry that comes next. Without obligations it drops columns."""
         name = "-".join([line.verb, *re.findall("[a-z0-9_]+", AssetName.of_id(entry.pattern).path.lower())])[
@@ -204,16 +204,20 @@ def _linted(rules: str, entry: AssetRule) -> tuple[LintProblem, ...]:
 
 def compile_lines(
     document: TomlDocument, entries: Sequence[AssetEntry], assets: Sequence[AssetRule], written: str
-) -> Lines:
+) -> CompiledSettings:
     """Compile the lines of all entries. `assets` are the entries without their lines.
 
     Raises:
         ConfigError: naming the line and the cause.
     """
-    output = Lines(document, written)
+    output = CompiledSettings(document, written)
     for position, (entry, asset) in enumerate(zip(entries, assets, strict=True)):
-        lines = [Line(position, verb, _by_name(value)) for verb in _VERBS if (value := getattr(entry, verb))]
-        output.assets += (_Compiler(output, asset, lines).compiled() if lines else asset,)
+        lines = [
+            EntrySetting(position, verb, _by_name(value))
+            for verb in _VERBS
+            if (value := getattr(entry, verb))
+        ]
+        output.assets += (_EntryCompiler(output, asset, lines).compiled() if lines else asset,)
     return output
 
 
@@ -223,11 +227,13 @@ def _by_name(value: Mapping[str, Any] | tuple[str, ...] | GroupEntry) -> Mapping
     return dict.fromkeys(value) if isinstance(value, tuple) else value
 
 
-class _Compiler:
-    def __init__(self, result: Lines, entry: AssetRule, lines: Sequence[Line]) -> None:
+class _EntryCompiler:
+    def __init__(self, result: CompiledSettings, entry: AssetRule, lines: Sequence[EntrySetting]) -> None:
         self._result, self._entry, self._lines, self._document = result, entry, lines, result.document
         classes = {column.column_class for column in entry.classed()}
-        self._dropped = Protections.of(result.written, entry, examples_of(entry.pattern)[0], classes).dropped
+        self._dropped = AssetProtections.of(
+            result.written, entry, examples_of(entry.pattern)[0], classes
+        ).dropped
         self._renamed: dict[str, str] = {}
 
     def compiled(self) -> AssetRule:
@@ -277,7 +283,7 @@ class _Compiler:
         named += [] if listed and column_class == PLAIN else [ColumnClass(name, column_class)]
         self._entry = replace(entry, columns=columns, column_classes=tuple(named))
 
-    def _drop(self, line: Line) -> None:
+    def _drop(self, line: EntrySetting) -> None:
         for name in line.columns:
             self._give_class(column_spelled(name), DROPPED)
         classes = [*([DROPPED] if line.columns else []), *line.classes]
@@ -285,7 +291,7 @@ class _Compiler:
         tests = " || ".join(f'resource.column_class == "{name}"' for name in classes)
         self._result.add_rule(line, self._entry, (), f"when {{ {tests} }}\n")
 
-    def _keep_columns(self, line: Line) -> None:
+    def _keep_columns(self, line: EntrySetting) -> None:
         """Take from the replaced columns the classes for which the entry would drop them."""
         for name in map(column_spelled, line.columns if self._dropped else ()):
             listed = (
@@ -302,7 +308,7 @@ class _Compiler:
                 )
                 raise self._document.error(line.key, text)
 
-    def _require_unused(self, line: Line, classes: set[str], *, of_lines: bool) -> None:
+    def _require_unused(self, line: EntrySetting, classes: set[str], *, of_lines: bool) -> None:
         """Refuse to take a class away by which a filter, or a rule with a condition, finds its columns."""
         filters = re.findall(rf"(?:{'|'.join(CONDITIONS)}) *\([^)]*\bclass *= *(\w+)", self._result.written)
         filters += (
@@ -333,7 +339,7 @@ class _Compiler:
         """The written rules that withhold a class from only some uses of the entry's assets, such as an agent's."""
         asset = examples_of(self._entry.pattern)[0]
         written, read = (
-            Protections.of(self._result.written, self._entry, name, [column_class])
+            AssetProtections.of(self._result.written, self._entry, name, [column_class])
             for name in (asset, extract_of(member_of(asset), asset))
         )
         always = written.rules_on[column_class].difference(written.conditional.values())
@@ -341,7 +347,7 @@ class _Compiler:
             rule for use in (written, read) for rule in use.rules_on[column_class] - use.rules_on[""]
         } - always
 
-    def _terms(self, line: Line) -> Iterator[str]:
+    def _terms(self, line: EntrySetting) -> Iterator[str]:
         if line.verb == "min_group":
             group, names = next(iter(line.values.values())), list(map(column_in_term, line.columns))
             joined = "|".join(name.replace("|", "_x007C_") for name in names)
@@ -350,7 +356,7 @@ class _Compiler:
             yield _term("min_group_rows", {**by, "rows": group.size, **distinct})
             return
         for value in dict.fromkeys(line.values.values()):
-            alike = Line(
+            alike = EntrySetting(
                 line.position, line.verb, {name: own for name, own in line.values.items() if own == value}
             )
             code, manner = REPLACING.get(line.verb, line.verb), self._parameters(line, value)
@@ -363,7 +369,7 @@ class _Compiler:
                 yield from (_term(code, {"column": column_in_term(name), **manner}) for name in alike.columns)
 
     def _parameters(
-        self, line: Line, value: str | int | Coarseness | ListEntry | None
+        self, line: EntrySetting, value: str | int | GeneralizationSpec | ListEntry | None
     ) -> dict[str, Parameter]:
         """The parameters of an obligation that do not name columns."""
         if value is None or (value == "" and line.verb == "mask"):

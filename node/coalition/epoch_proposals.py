@@ -15,18 +15,18 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.epochs import EpochState, signers_missing
 from comity.attestation.policy.nesting_guard import read_statements
-from comity.attestation.state_machines.ballots import Ballots
+from comity.attestation.state_machines.ballots import BallotTracker
 from comity.attestation.state_machines.next_epoch import (
     DECLINED,
     PROPOSED,
     REASON,
     UNTIL,
     WITHDRAWN,
-    Draft,
+    EpochDraft,
     proposal_of,
 )
-from comity.node.client.governance_schemas import ProposalForm
-from comity.node.client.problems import Refused
+from comity.node.client.governance_schemas import ProposalRequest
+from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.epoch_signing import signers_of
 from comity.node.core.core import CoalitionCore
 from comity.node.messages.coded_reasons import require_code
@@ -49,7 +49,7 @@ _BALLOTS: Final = {
 }
 
 
-def propose(core: CoalitionCore, form: ProposalForm) -> EpochProposal:
+def propose(core: CoalitionCore, form: ProposalRequest) -> EpochProposal:
     """Take a draft with its signatures, and pass it on to the other members.
 
     Raises:
@@ -60,7 +60,7 @@ def propose(core: CoalitionCore, form: ProposalForm) -> EpochProposal:
     draft, *others = (_decoded(text) for text in (form.draft, *form.records))
     members, own = core.holdings.epoch.members, core.identity.member
     if (form.until or form.reason) and draft.header.member != own:
-        raise Refused(
+        raise RequestRefusedError(
             "proposal_foreign",
             f"Only the node of {draft.header.member}, which created this draft, can set its deadline or"
             " reason.",
@@ -68,11 +68,11 @@ def propose(core: CoalitionCore, form: ProposalForm) -> EpochProposal:
         )
     ends = core.clock.now() + SIGNING_S_MAX
     if form.until and not core.clock.now() < form.until <= ends:
-        raise Refused("form_invalid", "until: must be a time within the next 30 days", 422)
+        raise RequestRefusedError("form_invalid", "until: must be a time within the next 30 days", 422)
     try:
         core.choosing.take(draft, [r for r in others if r.header.member not in members], offer=True)
     except (VerificationError, DecodeError) as exc:
-        raise Refused("epoch_refused", str(exc), 422) from exc
+        raise RequestRefusedError("epoch_refused", str(exc), 422) from exc
     known = [r for r in others if r.header.member in members and core.holdings.get(r.id) is None]
     core.publish(r for r in known if r.header.member == own)
     core.publish((r for r in known if r.header.member != own), own=False)
@@ -99,7 +99,7 @@ def proposals(core: CoalitionCore) -> list[EpochProposal]:
     return [proposed(core, draft) for draft in sorted(core.choosing.drafts, key=lambda d: d.started)]
 
 
-def proposed(core: CoalitionCore, draft: Draft) -> EpochProposal:
+def proposed(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
     """A proposal, with who has signed it, and who has declined."""
     newest, news = core.holdings.newest, proposal_of(core.holdings, draft.verified)
     body, own = draft.verified.body, core.identity.member
@@ -124,7 +124,7 @@ def proposed(core: CoalitionCore, draft: Draft) -> EpochProposal:
     }
 
 
-def _awaited(newest: EpochState, ballots: Ballots) -> list[str]:
+def _awaited(newest: EpochState, ballots: BallotTracker) -> list[str]:
     """The members that have taken no part in ballots yet, if the others have begun one and are too few."""
     silent = [member for member in newest.members if ballots.stated_by(member).last < 0]
     taking_part = len(newest.members) - len(silent)
@@ -198,11 +198,11 @@ def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedC
     return [{"what": what, "member": member, "message": message} for what, member, message in changes]
 
 
-def _open_draft(core: CoalitionCore, draft: bytes) -> Draft:
+def _open_draft(core: CoalitionCore, draft: bytes) -> EpochDraft:
     for candidate in core.choosing.drafts:
         if candidate.record.id == draft:
             return candidate
-    raise Refused(
+    raise RequestRefusedError(
         "not_found",
         f"There is no open proposal with ID {draft.hex()[:16]}.",
         404,
@@ -226,4 +226,4 @@ def _decoded(text: str) -> SignedRecord:
     try:
         return decode_record(base64.b64decode(text, validate=True))
     except (ValueError, DecodeError) as exc:
-        raise Refused("form_invalid", f"Expected a base64-encoded record: {exc}", 422) from exc
+        raise RequestRefusedError("form_invalid", f"Expected a base64-encoded record: {exc}", 422) from exc

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.epochs import (
     chain,
     commits_of,
@@ -52,7 +52,7 @@ def draft_genesis(
     cards: Sequence[Card],
     taxonomy: Taxonomy,
     policies: Sequence[NamedPolicy],
-    author: Author,
+    author: SigningIdentity,
     now: int,
     *,
     publishers: Iterable[str] = (),
@@ -109,7 +109,7 @@ def suites_of(members: Iterable[Member]) -> tuple[str, ...]:
     return tuple(sorted({ED25519, *(key.suite for member in members for key in member.keys)}))
 
 
-def write_epoch(author: Author, body: Epoch, now: int, number: int) -> SignedRecord:
+def write_epoch(author: SigningIdentity, body: Epoch, now: int, number: int) -> SignedRecord:
     problem = epoch_problem(body)
     if problem is not None:
         raise ConfigError(f"Can't create a valid epoch: {problem[1]}")
@@ -127,7 +127,7 @@ def write_epoch(author: Author, body: Epoch, now: int, number: int) -> SignedRec
 
 
 def governing_records(
-    author: Author, taxonomy: Taxonomy | None, policies: Sequence[NamedPolicy], now: int, number: int
+    author: SigningIdentity, taxonomy: Taxonomy | None, policies: Sequence[NamedPolicy], now: int, number: int
 ) -> tuple[SignedRecord, ...]:
     """The records of the taxonomy and the policies that an epoch names, signed by the author of its draft."""
     records = [
@@ -170,7 +170,7 @@ def epoch_of(record: SignedRecord) -> Epoch:
 
 
 def sign_draft(
-    file: CoalitionFile, author: Author, card: Card, now: int, *, days: int = CERTIFICATE_DAYS
+    file: CoalitionFile, author: SigningIdentity, card: Card, now: int, *, days: int = CERTIFICATE_DAYS
 ) -> CoalitionFile:
     """Add an organization's signature to the draft, and its node's certificate. Signing twice changes nothing.
 
@@ -219,7 +219,7 @@ def require_begun(body: Epoch, number: int, now: int) -> None:
         )
 
 
-def certify(author: Author, card: Card, now: int, *, days: int, number: int) -> SignedRecord:
+def certify(author: SigningIdentity, card: Card, now: int, *, days: int, number: int) -> SignedRecord:
     """Sign the organization's certificate that the keys of a card belong to its node.
 
     Raises:
@@ -337,7 +337,7 @@ def draft_unsigned(file: CoalitionFile) -> tuple[str, ...]:
     return signers_missing(epoch_of(file.epochs[-1]), body, file.draft)
 
 
-def _require_key(file: CoalitionFile, author: Author, draft: SignedRecord) -> None:
+def _require_key(file: CoalitionFile, author: SigningIdentity, draft: SignedRecord) -> None:
     members = epoch_of(draft).members
     if author.member not in {member.id for member in members}:
         if _is_leaving(file, author):
@@ -352,7 +352,7 @@ def _require_key(file: CoalitionFile, author: Author, draft: SignedRecord) -> No
         )
 
 
-def _is_leaving(file: CoalitionFile, author: Author) -> bool:
+def _is_leaving(file: CoalitionFile, author: SigningIdentity) -> bool:
     """Whether an organization is a member of the newest epoch, with this key, and not of the draft."""
     if file.draft is None or not file.epochs:
         return False

@@ -18,7 +18,7 @@ from comity.attestation.policy.rules import ParsedRule, examine
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry
 from comity.node.coalition.epoch_signing import epoch_of, is_by_ballot, signers_of
 from comity.node.coalition.fault_tolerance import tolerance
-from comity.node.coalition.file_verification import CoalitionStanding, verified
+from comity.node.coalition.file_verification import CoalitionFileStatus, verified
 from comity.node.coalition.table_terms import terms_in_words
 from comity.node.messages.reason_text import need_sentence, obligation_sentence
 from comity.protocol.bodies.governance import (
@@ -32,17 +32,17 @@ from comity.protocol.bodies.governance import (
 )
 from comity.protocol.bodies.outcome import Need, Obligation
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.pooling.terms import Terms
+from comity.protocol.pooling.terms import TableTerms
 from comity.protocol.serialization.body_decoding import B, decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
-Plain = dict[str, Any]
+JsonObject = dict[str, Any]
 
 
 # Members and signatures
 
 
-def standing_of(file: CoalitionFile) -> Plain:
+def standing_of(file: CoalitionFile) -> JsonObject:
     """The members of a coalition and the signatures that are missing, after every record of the file is verified.
 
     Raises:
@@ -91,7 +91,7 @@ def _required_signers_missing(file: CoalitionFile) -> list[str]:
     return [*own_signatures_missing(epoch_of(file.epochs[-1]), epoch_of(file.draft), file.draft)]
 
 
-def _members(file: CoalitionFile, standing: CoalitionStanding, newest: SignedRecord) -> list[Plain]:
+def _members(file: CoalitionFile, standing: CoalitionFileStatus, newest: SignedRecord) -> list[JsonObject]:
     nodes: Mapping[str, Sequence[NodeEntry]] = {entry.id: entry.nodes for entry in file.members}
     body = epoch_of(newest)
     signed = signers_of(newest, body, *map(epoch_of, file.epochs[-2:]))
@@ -115,7 +115,7 @@ def _members(file: CoalitionFile, standing: CoalitionStanding, newest: SignedRec
 # Rules
 
 
-def governance_of(file: CoalitionFile, epoch: SignedRecord) -> Plain:
+def governance_of(file: CoalitionFile, epoch: SignedRecord) -> JsonObject:
     """The rules of one epoch of a file: taxonomy, policies with their rules and classification, quorum, engines."""
     body = epoch_of(epoch)
     count = len(body.members)
@@ -177,14 +177,14 @@ def _body(record: SignedRecord, form: type[B]) -> B:
         raise ConfigError(f"Can't read {kind} record {record.id.hex()[:16]} from {member}: {exc}") from exc
 
 
-def classes_of(taxonomy: Taxonomy | None) -> list[Plain]:
+def classes_of(taxonomy: Taxonomy | None) -> list[JsonObject]:
     return [
         {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
         for c in (taxonomy.classes if taxonomy is not None else ())
     ]
 
 
-def _policy(record: SignedRecord) -> Plain:
+def _policy(record: SignedRecord) -> JsonObject:
     policy = _body(record, Policy)
     examined = examine(policy.rules)
     return {
@@ -212,15 +212,15 @@ def _policy(record: SignedRecord) -> Plain:
     }
 
 
-def _table(terms: Terms) -> Plain:
+def _table(terms: TableTerms) -> JsonObject:
     fields = msgspec.structs.asdict
-    table: Plain = msgspec.json.decode(
+    table: JsonObject = msgspec.json.decode(
         msgspec.json.encode(fields(terms) | {"columns": [*map(fields, terms.columns)]})
     )
     return table | {"words": terms_in_words(terms)}
 
 
-def _recognition(entry: Recognition) -> Plain:
+def _recognition(entry: Recognition) -> JsonObject:
     roots = Roots(**{name: getattr(entry, name) for name in Roots.__struct_fields__})
     return {
         "coalition": entry.coalition.hex(),
@@ -233,7 +233,7 @@ def _recognition(entry: Recognition) -> Plain:
     }
 
 
-def _rule(written: ParsedRule, sentences: Mapping[str, str]) -> Plain:
+def _rule(written: ParsedRule, sentences: Mapping[str, str]) -> JsonObject:
     rule, effects = written.rule, written.rule.effects
     return {
         "id": rule.id,
@@ -256,7 +256,7 @@ def _term_in_words(term: Need | Obligation) -> str:
     return sentence or (f"{term.code}({listed})" if listed else term.code)
 
 
-def _asset(rule: AssetRule) -> Plain:
+def _asset(rule: AssetRule) -> JsonObject:
     return {
         "pattern": rule.pattern,
         "data_class": rule.data_class,
@@ -267,11 +267,11 @@ def _asset(rule: AssetRule) -> Plain:
     } | ({"export": _export(rule.export)} if rule.export is not None else {})
 
 
-def _classes(columns: Iterable[ColumnClass]) -> list[Plain]:
+def _classes(columns: Iterable[ColumnClass]) -> list[JsonObject]:
     return [{"name": column.name, "class": column.column_class} for column in columns]
 
 
-def _export(export: Export) -> Plain:
+def _export(export: Export) -> JsonObject:
     """The lines of an export, by their names in `policy.toml`."""
     return {
         "keep": ["*"] if export.any_column else list(export.columns),
@@ -286,14 +286,14 @@ def _export(export: Export) -> Plain:
 # Changes by a draft
 
 
-def changes_of(file: CoalitionFile) -> list[Plain]:
+def changes_of(file: CoalitionFile) -> list[JsonObject]:
     """The changes from the newest epoch to the draft of a file; empty if there is no draft, or no epoch before it."""
     if file.draft is None or not file.epochs:
         return []
     return changes(governance_of(file, file.epochs[-1]), governance_of(file, file.draft))
 
 
-def changes(before: Plain, after: Plain) -> list[Plain]:
+def changes(before: JsonObject, after: JsonObject) -> list[JsonObject]:
     """The differences between two epochs: `what`, `name`, `change` (added, removed, changed), `before`, `after`.
 
     Rules are compared by their ids. Bodies have a fresh salt each time, so their digests say nothing here.
@@ -321,7 +321,7 @@ def changes(before: Plain, after: Plain) -> list[Plain]:
     return rows
 
 
-def _policy_changes(old: Plain, new: Plain) -> list[Plain]:
+def _policy_changes(old: JsonObject, new: JsonObject) -> list[JsonObject]:
     name = new["name"]
     rows = _list_changes("rule", "id", old["rules"], new["rules"], prefix=f"{name}/", text="text")
     if not rows and old["text"] != new["text"]:
@@ -352,12 +352,18 @@ def _policy_changes(old: Plain, new: Plain) -> list[Plain]:
 
 
 def _list_changes(
-    what: str, by: str, old: Iterable[Plain], new: Iterable[Plain], *, prefix: str = "", text: str = ""
-) -> list[Plain]:
+    what: str,
+    by: str,
+    old: Iterable[JsonObject],
+    new: Iterable[JsonObject],
+    *,
+    prefix: str = "",
+    text: str = "",
+) -> list[JsonObject]:
     """Entries that one of two lists lacks, or that are not equal. `text` names the part that is compared, if one is."""
     olds, news = {entry[by]: entry for entry in old}, {entry[by]: entry for entry in new}
 
-    def content(entry: Plain) -> Any:
+    def content(entry: JsonObject) -> Any:
         return entry[text] if text else {name: value for name, value in entry.items() if name != by}
 
     rows = [_change(what, prefix + key, "removed", content(olds[key]), "") for key in olds if key not in news]
@@ -369,5 +375,5 @@ def _list_changes(
     return rows
 
 
-def _change(what: str, name: str, change: str, before: Any, after: Any) -> Plain:
+def _change(what: str, name: str, change: str, before: Any, after: Any) -> JsonObject:
     return {"what": what, "name": name, "change": change, "before": before, "after": after}

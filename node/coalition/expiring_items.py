@@ -23,17 +23,17 @@ from comity.attestation.state_machines.node_certificates import is_rooted
 from comity.attestation.state_machines.pooling import is_withdrawn, tables_in_force
 from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, subject_of
 from comity.attestation.state_machines.supporting_records import chain_of
-from comity.node.client.expiry_schemas import MADE_TO_END_S, Ending, EndingKind
+from comity.node.client.expiry_schemas import MADE_TO_END_S, ExpiringItem, ExpiringItemKind
 from comity.node.core.code_statements import has_statements, statements_for
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.derived_state.automation_credentials import last_automation, realm_under
 from comity.node.derived_state.revocations import state_of
 from comity.node.node_dir.expiry_dismissals import let_end
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import WorkerToken, list_tokens
 from comity.node.store.queries import assets_below
-from comity.protocol.bodies.execution import Actuation, Intent, Observation, Transition
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Transition
 from comity.protocol.bodies.governance import (
     Credential,
     Endorsement,
@@ -61,7 +61,7 @@ _Revocations: TypeAlias = dict[tuple[PublicKey, str], int]
 _SUBJECT_KINDS: Final = ("agent", "automation", "person")
 
 
-def own_endings(core: CoalitionCore, *, for_renewal: bool = False) -> list[Ending]:
+def own_endings(core: CoalitionCore, *, for_renewal: bool = False) -> list[ExpiringItem]:
     """The endings of this organization in a coalition, and of its assets' code, the earliest first.
 
     Args:
@@ -81,7 +81,7 @@ def own_endings(core: CoalitionCore, *, for_renewal: bool = False) -> list[Endin
     ]
     endings += [*_governing_endings(core), *consent_endings(core, member), *recognition_endings(core)]
     if core.home is not None:
-        home = Home(core.home)
+        home = NodeDirectory(core.home)
         endings += token_endings(home, member) if core in core.coalitions.present()[:1] else ()
         ignored = let_end(home)
         endings = [
@@ -99,7 +99,7 @@ def credential_ends(core: CoalitionCore, now: int) -> dict[str, int]:
     A credential counts after its end, too. A short one counts only when it is due, or an alert would begin at once.
     """
     kinds = {record.id.hex(): record.body.subject_kind for record in core.holdings.every(Credential)}
-    ignored = let_end(Home(core.home)) if core.home is not None else frozenset[str]()
+    ignored = let_end(NodeDirectory(core.home)) if core.home is not None else frozenset[str]()
     ends: dict[str, int] = dict.fromkeys(_SUBJECT_KINDS, 0)
     for ending in (ending for ending in _governing_endings(core) if ending.id in kinds):
         is_counted = ending.is_due(now) or ending.ends - ending.began >= 4 * MADE_TO_END_S
@@ -110,10 +110,12 @@ def credential_ends(core: CoalitionCore, now: int) -> dict[str, int]:
 
 # Records
 
-_kept_endings: Final[WeakKeyDictionary[CoalitionCore, tuple[object, list[Ending]]]] = WeakKeyDictionary()
+_kept_endings: Final[WeakKeyDictionary[CoalitionCore, tuple[object, list[ExpiringItem]]]] = (
+    WeakKeyDictionary()
+)
 
 
-def _governing_endings(core: CoalitionCore) -> list[Ending]:
+def _governing_endings(core: CoalitionCore) -> list[ExpiringItem]:
     """Those of the own governance records. They are kept for a minute, or until a coalition gets a record.
 
     A coalition has thousands of credentials after some years, and the status is asked for often.
@@ -128,7 +130,7 @@ def _governing_endings(core: CoalitionCore) -> list[Ending]:
 
 def endings_among(
     core: CoalitionCore, records: Iterable[AnyRecord], names: dict[bytes, str] | None = None
-) -> list[Ending]:
+) -> list[ExpiringItem]:
     """The endings of the records that no other one of them succeeds. `names` has assets by their subjects."""
     groups = defaultdict[object, list[AnyRecord]](list)
     for record in {record.id: record for record in records if end_of(core, record)}.values():
@@ -137,7 +139,7 @@ def endings_among(
     standing, keys = [last for last, _ in lasts], cache(partial(_revoked_keys, core))
     continued = _continued(core, standing)
     newest = {_series(last): last.id for last, _ in sorted(lasts, key=lambda pair: _order(pair[0]))}
-    endings: list[Ending] = []
+    endings: list[ExpiringItem] = []
     for last, group in lasts:
         ending = _ending(core, last, names or {})
         if last.id in continued or ending.is_made_to_end:
@@ -281,9 +283,9 @@ def _revoked_keys(core: CoalitionCore) -> _Revocations:
     return times
 
 
-def _ending(core: CoalitionCore, record: AnyRecord, names: dict[bytes, str]) -> Ending:
+def _ending(core: CoalitionCore, record: AnyRecord, names: dict[bytes, str]) -> ExpiringItem:
     kind, name, what = _described(record, names)
-    ending = Ending(
+    ending = ExpiringItem(
         record.id.hex(),
         kind,
         name,
@@ -314,7 +316,7 @@ def _ending(core: CoalitionCore, record: AnyRecord, names: dict[bytes, str]) -> 
     return ending
 
 
-def _described(record: AnyRecord, names: dict[bytes, str]) -> tuple[EndingKind, str, str]:
+def _described(record: AnyRecord, names: dict[bytes, str]) -> tuple[ExpiringItemKind, str, str]:
     """The kind of a record that ends, its name, and a phrase."""
     body, own = record.body, partial(_without_member, record.member)
     if isinstance(body, NodeCertificate):
@@ -347,7 +349,7 @@ def _without_member(member: str, subject: str) -> str:
     return subject.removeprefix(f"spiffe://{member}/")
 
 
-def _obstacle(core: CoalitionCore, ending: Ending) -> str:
+def _obstacle(core: CoalitionCore, ending: ExpiringItem) -> str:
     if ending.member != core.identity.member:
         return f"only {ending.member} can renew it"
     if ending.is_default and ending.kind != "consent":
@@ -362,7 +364,7 @@ def _obstacle(core: CoalitionCore, ending: Ending) -> str:
     return ending.obstacle
 
 
-def _with_record(core: CoalitionCore, ending: Ending) -> Ending:
+def _with_record(core: CoalitionCore, ending: ExpiringItem) -> ExpiringItem:
     record: AnyRecord | None = core.holdings.get(bytes.fromhex(ending.id))
     if ending.kind == "consent":
         record = _owner_policies(core, ending.member)[-1]
@@ -394,7 +396,7 @@ def _subjects(core: CoalitionCore) -> dict[bytes, str]:
 
 def _newest_source(core: CoalitionCore, asset: str) -> Iterator[bytes]:
     heads = standing_heads(core, asset)[-1:]
-    for version in core.holdings.get_all([head.actuation for head in heads], Actuation):
+    for version in core.holdings.get_all([head.actuation for head in heads], MaterializationRecord):
         for intent in core.holdings.get_all([version.body.intent], Intent):
             yield from (
                 group.source for group in intent.body.classes if group.asset == asset and group.source
@@ -420,7 +422,7 @@ def _newest_agreements(core: CoalitionCore) -> list[VerifiedRecord[Observation]]
 # Things without a record of their own
 
 
-def consent_endings(core: CoalitionCore, member: str) -> Iterator[Ending]:
+def consent_endings(core: CoalitionCore, member: str) -> Iterator[ExpiringItem]:
     """The standing consents of a member's newest owner policy. Each began with the first policy that had its end."""
     policies = _owner_policies(core, member)
     if not policies or _is_taken_back(core, policies[-1]) or not is_rooted(policies[-1], core.holdings):
@@ -431,7 +433,7 @@ def consent_endings(core: CoalitionCore, member: str) -> Iterator[Ending]:
             continue
         name = consent.data_class
         what = f"the standing consent for {'all data classes' if name == '*' else name}"
-        ending = Ending(
+        ending = ExpiringItem(
             _id_of(core.coalition, name, consent.until), "consent", name, what, member, began, consent.until
         )
         yield replace(ending, coalition=core.coalition.hex(), needs_key="organization", is_default=True)
@@ -442,12 +444,12 @@ def _owner_policies(core: CoalitionCore, member: str) -> list[VerifiedRecord[Own
     return sorted(own, key=lambda record: record.header.number)
 
 
-def recognition_endings(core: CoalitionCore) -> Iterator[Ending]:
+def recognition_endings(core: CoalitionCore) -> Iterator[ExpiringItem]:
     cure = "change its `until` date under [[recognises]] in the policy, then publish the policy"
     recognitions = (entry for bundle in core.policies for entry in bundle.policy.recognises)
     for entry in (entry for entry in recognitions if entry.not_after):
         name, times = entry.name, (entry.made, entry.not_after)
-        ending = Ending(
+        ending = ExpiringItem(
             _id_of(entry.coalition, name, entry.not_after),
             "recognition",
             name,
@@ -458,7 +460,7 @@ def recognition_endings(core: CoalitionCore) -> Iterator[Ending]:
         yield replace(ending, coalition=core.coalition.hex(), obstacle=cure)
 
 
-def token_endings(home: Home, member: str) -> list[Ending]:
+def token_endings(home: NodeDirectory, member: str) -> list[ExpiringItem]:
     """The endings of the workers' tokens. The doctor says what is wrong with a damaged one."""
     with suppress(ConfigError):
         endings = (token_ending(token, member) for token in list_tokens(home))
@@ -466,9 +468,9 @@ def token_endings(home: Home, member: str) -> list[Ending]:
     return []
 
 
-def token_ending(token: WorkerToken, member: str) -> Ending:
+def token_ending(token: WorkerToken, member: str) -> ExpiringItem:
     what = f"the token for worker {token.name}"
-    return Ending(
+    return ExpiringItem(
         _id_of(b"", token.name, token.ends), "token", token.name, what, member, token.issued, token.ends
     )
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from comity.node.client.expiry_schemas import Ending, EndingKind, HealthProblem
+from comity.node.client.expiry_schemas import ExpiringItem, ExpiringItemKind, HealthProblem
 from comity.node.messages.escaping import word
-from comity.node.node_dir.node_directory import ORGANIZATION_KEY, Home
+from comity.node.node_dir.node_directory import ORGANIZATION_KEY, NodeDirectory
 from comity.protocol.serialization.toml_values import date_of
 
-CHECK_OF: Final[Mapping[EndingKind, str]] = {
+CHECK_OF: Final[Mapping[ExpiringItemKind, str]] = {
     "certificate": "certificate",
     "credential": "credentials",
     "token": "workers",
@@ -21,7 +21,7 @@ ENDS: Final = "ends"
 ENDING_CHECKS: Final = (*CHECK_OF.values(), ENDS)
 
 
-def ending_problem(ending: Ending, now: int, home: Home | None) -> HealthProblem:
+def ending_problem(ending: ExpiringItem, now: int, home: NodeDirectory | None) -> HealthProblem:
     sentence = ending_sentence(ending, now) + (f": {ending.obstacle}" if ending.obstacle else "")
     is_wrong = ending.ends <= now and ending.is_default and ending.kind != "consent"
     check = CHECK_OF.get(ending.kind, ENDS)
@@ -34,11 +34,11 @@ def ending_problem(ending: Ending, now: int, home: Home | None) -> HealthProblem
     }
 
 
-def ending_sentence(ending: Ending, now: int) -> str:
+def ending_sentence(ending: ExpiringItem, now: int) -> str:
     return f"{ending.what} {'expired' if ending.ends <= now else 'expires'} on {date_of(ending.ends)}"
 
 
-def renewal_command(ending: Ending, home: Home | None) -> str:
+def renewal_command(ending: ExpiringItem, home: NodeDirectory | None) -> str:
     """The command that renews something, from any folder of the node's machine; empty if no command can."""
     if ending.obstacle:
         return ""
@@ -50,5 +50,5 @@ def renewal_command(ending: Ending, home: Home | None) -> str:
     return f"{command} --organization-key FILE" if ending.needs_key and not has_key else command
 
 
-def home_option(home: Home | None) -> str:
+def home_option(home: NodeDirectory | None) -> str:
     return f" --home {word(home.path.absolute())}" if home is not None else ""

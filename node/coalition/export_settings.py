@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import class_within
 from comity.node.coalition.policy_file_keys import AssetEntry, PolicyFile
-from comity.node.coalition.protections import Protections, examples_of
+from comity.node.coalition.protections import AssetProtections, examples_of
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN, WILDCARD, folded
 from comity.protocol.limits import COLUMNS_MAX
@@ -133,7 +133,7 @@ def _distinct(names: Iterable[str]) -> tuple[str, ...]:
 
 def _lifted_rules(rules: str, entry: AssetRule, classes: set[str]) -> tuple[str, ...]:
     """The written rules that always drop some class from an entry's assets. A rule with a condition is not lifted."""
-    effects = Protections.of(rules, entry, examples_of(entry.pattern)[0], classes)
+    effects = AssetProtections.of(rules, entry, examples_of(entry.pattern)[0], classes)
     dropping = {rule for name in effects.dropped for rule in effects.rules_on[name]}
     return tuple(sorted(dropping.difference(effects.conditional.values(), effects.rules_on[""])))
 

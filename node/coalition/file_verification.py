@@ -8,7 +8,7 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.signing import key_id
 from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.epoch_signing import certificate_for, draft_unsigned, epoch_of, require_begun
@@ -18,7 +18,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 
 
 @dataclass(frozen=True, slots=True)
-class CoalitionStanding:
+class CoalitionFileStatus:
     """The state of a coalition file after its records were verified.
 
     Attributes:
@@ -39,13 +39,13 @@ class CoalitionStanding:
         return self.epoch is not None and not (self.unsigned or self.uncertified or self.missing)
 
 
-def verified(file: CoalitionFile) -> tuple[Holdings, CoalitionStanding]:
+def verified(file: CoalitionFile) -> tuple[RecordSet, CoalitionFileStatus]:
     """Verify every record of a file.
 
     Raises:
         ConfigError: a record does not verify; the message names it and says why.
     """
-    holdings = Holdings(ENGINES)
+    holdings = RecordSet(ENGINES)
     try:
         for record in file.epochs:
             holdings.adopt(record, commits=file.of_kind("commit"))
@@ -62,7 +62,7 @@ def verified(file: CoalitionFile) -> tuple[Holdings, CoalitionStanding]:
             raise ConfigError(f"The coalition file failed verification: {admission.rejected[0][1]}")
         missing = tuple(f"policy or taxonomy {digest.hex()[:16]}" for digest in holdings.missing_bodies())
     names = {member.id for member in epoch_of(file.newest).members} if file.newest else set[str]()
-    standing = CoalitionStanding(
+    standing = CoalitionFileStatus(
         epoch=holdings.epoch if file.epochs else None,
         unsigned=draft_unsigned(file),
         uncertified=tuple(
@@ -125,7 +125,7 @@ def require_author(file: CoalitionFile) -> None:
         )
 
 
-def require_joinable(file: CoalitionFile, card: Card, now: int) -> Holdings:
+def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
     """Check that a node can take part: everything verifies, is signed by all, and names the node's own keys.
 
     Raises:

@@ -18,13 +18,18 @@ import msgspec
 from comity.attestation.bundles.roots import parse_roots
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.nesting_guard import LintProblem
-from comity.node.client.governance_schemas import DraftForm
-from comity.node.coalition.entry_settings import STANDARD_SENTENCES, Lines, compile_lines, standard_rules
+from comity.node.client.governance_schemas import DraftPolicies
+from comity.node.coalition.entry_settings import (
+    STANDARD_SENTENCES,
+    CompiledSettings,
+    compile_lines,
+    standard_rules,
+)
 from comity.node.coalition.export_settings import with_exports
 from comity.node.coalition.policy_file_keys import (
     WANTED,
     WANTED_OF_POLICY,
-    ByClass,
+    ColumnsByClass,
     PolicyFile,
     PurposeEntry,
     RecognitionEntry,
@@ -55,7 +60,7 @@ from comity.protocol.limits import (
     STRING_BYTES_MAX,
 )
 from comity.protocol.serialization.body_decoding import decode_body
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import (
     AssetPattern,
@@ -66,7 +71,7 @@ from comity.protocol.serialization.name_escaping import column_spelled, pattern_
 from comity.protocol.serialization.toml_document import (
     POLICY,
     TAXONOMY,
-    Key,
+    KeyPath,
     TomlDocument,
     decode_text,
     parse_toml,
@@ -89,7 +94,7 @@ class PolicySource(NamedPolicy):
     """A policy as it was read: its body has a fresh salt, and `rules_path` is its Cedar file."""
 
     rules_path: Path
-    lines: Lines
+    lines: CompiledSettings
 
     def problems(
         self, taxonomy: Taxonomy | None = None, epoch: Epoch | None = None, others: Iterable[Policy] = ()
@@ -125,7 +130,7 @@ def read_policies(paths: Iterable[Path]) -> list[PolicySource]:
     return sources
 
 
-def draft_form(policies: Sequence[Path], taxonomy: Path | None) -> DraftForm:
+def draft_form(policies: Sequence[Path], taxonomy: Path | None) -> DraftPolicies:
     """The draft of an epoch's policies, for a node that tries it.
 
     Raises:
@@ -134,11 +139,11 @@ def draft_form(policies: Sequence[Path], taxonomy: Path | None) -> DraftForm:
     return draft_of(read_policies(policies), read_taxonomy(taxonomy) if taxonomy is not None else None)
 
 
-def draft_of(policies: Iterable[NamedPolicy], taxonomy: Taxonomy | None) -> DraftForm:
-    def sent(body: Form) -> str:
+def draft_of(policies: Iterable[NamedPolicy], taxonomy: Taxonomy | None) -> DraftPolicies:
+    def sent(body: CanonicalStruct) -> str:
         return base64.b64encode(encode(body)).decode()
 
-    return DraftForm(
+    return DraftPolicies(
         [sent(named.policy) for named in policies], sent(taxonomy) if taxonomy is not None else ""
     )
 
@@ -343,7 +348,7 @@ def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> 
     """
     entry = read.assets[position]
     in_entry = ("assets", position, "column_classes")
-    tables: list[tuple[tuple[str | int, ...], ByClass]] = [
+    tables: list[tuple[tuple[str | int, ...], ColumnsByClass]] = [
         (("column_classes", name), table)
         for name, table in read.column_classes.items()
         if isinstance(table, dict) and f"{entry.data_class}/".startswith(f"{name}/")
@@ -376,7 +381,7 @@ def _shared_classes(document: TomlDocument, read: PolicyFile) -> tuple[ColumnCla
     return tuple(classed)
 
 
-def _require_classable(document: TomlDocument, key: Key, name: str) -> None:
+def _require_classable(document: TomlDocument, key: KeyPath, name: str) -> None:
     """Check a name in the list of a class. The key ends with that class."""
     is_wildcard = name.startswith(WILDCARD)
     if WILDCARD in name[1:] or (is_wildcard and not 0 < len(words_in(name)) <= WORDS_MAX):

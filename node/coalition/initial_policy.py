@@ -18,7 +18,7 @@ from textwrap import fill
 from typing import Any, Final
 
 from comity.attestation.policy.lint import names_in_rules
-from comity.node.client.export_detection import MadeTable, managers_elsewhere, suggest_export
+from comity.node.client.export_detection import ProjectAsset, managers_elsewhere, suggest_export
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
@@ -96,7 +96,7 @@ when { context.external_effect } unless { context.approvals.contains("data-prote
 
 
 @dataclass(frozen=True, slots=True)
-class Proposal:
+class AssetProposal:
     """The proposal for one asset.
 
     Attributes:
@@ -109,7 +109,7 @@ class Proposal:
         is_closed: whether the rules are closed. They class personal names in all assets, so no entry names any.
     """
 
-    table: MadeTable
+    table: ProjectAsset
     personal: dict[str, str]
     leaves: str
     may_leave: str
@@ -119,7 +119,7 @@ class Proposal:
     is_closed: bool = False
 
     @classmethod
-    def of(cls, table: MadeTable, unusual: Collection[str], *, is_closed: bool) -> Proposal:
+    def of(cls, table: ProjectAsset, unusual: Collection[str], *, is_closed: bool) -> AssetProposal:
         """The proposal for an asset. `unusual` is the result of `managers_elsewhere`."""
         personal = personal_columns(table.asset, table.columns or table.mentioned)
         leaves = table.leaves(is_closed=is_closed)
@@ -248,24 +248,24 @@ def _as_listed(column: str) -> str:
     return WILDCARD + "_".join(words_in(column)[-WORDS_MAX:]) if WILDCARD in column else column
 
 
-def _unlisted(proposals: Iterable[Proposal]) -> list[str]:
+def _unlisted(proposals: Iterable[AssetProposal]) -> list[str]:
     """The names that the usual names lack to cover each column that looks personal."""
     columns = (column for proposal in proposals for column in proposal.personal)
     return sorted({_as_listed(column) for column in columns if not _is_listed(column, _WILDCARD_KEYS)})
 
 
-def _listed_keys(proposals: Iterable[Proposal]) -> frozenset[bytes]:
+def _listed_keys(proposals: Iterable[AssetProposal]) -> frozenset[bytes]:
     return _WILDCARD_KEYS.union(key_in_policy(column_spelled(name)) for name in _unlisted(proposals))
 
 
-def _personal_list(proposals: Iterable[Proposal], *, is_closed: bool) -> str:
+def _personal_list(proposals: Iterable[AssetProposal], *, is_closed: bool) -> str:
     """The names that are personal in every export, or in all assets: those of the project, and the usual ones."""
     of_project = "".join(f"    {quote(name)},  # found in this project\n" for name in _unlisted(proposals))
     usual = fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")
     return f"{_NAMES_IN_ALL if is_closed else _NAMES}personal = [\n{of_project}{usual},\n]\n"
 
 
-def _trace_to_exports(proposals: Sequence[Proposal]) -> list[Proposal]:
+def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]:
     """The proposals, with the personal columns followed to the assets that leave."""
     by_asset = {proposal.table.asset: proposal for proposal in proposals}
     arriving, reaches = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
@@ -292,8 +292,8 @@ def _trace_to_exports(proposals: Sequence[Proposal]) -> list[Proposal]:
 
 
 def _ancestors(
-    proposal: Proposal, by_asset: Mapping[str, Proposal], *, stops: bool = False
-) -> list[Proposal]:
+    proposal: AssetProposal, by_asset: Mapping[str, AssetProposal], *, stops: bool = False
+) -> list[AssetProposal]:
     """All assets of the project that an asset is made from. With `stops`, the search ends at known columns."""
     queue, seen = [proposal], {proposal.table.asset}
     for ancestor in queue:
@@ -310,8 +310,8 @@ def _format_header(scope: str, origin: str, purpose: str, *, is_closed: bool) ->
 
 
 def proposed_files(
-    tables: Sequence[MadeTable], read: Collection[str], *, is_closed: bool = False
-) -> tuple[dict[str, str], list[Proposal]]:
+    tables: Sequence[ProjectAsset], read: Collection[str], *, is_closed: bool = False
+) -> tuple[dict[str, str], list[AssetProposal]]:
     """The texts of the files, by their names, and the assets that people should look at.
 
     Args:
@@ -319,7 +319,7 @@ def proposed_files(
         read: the assets that the projects only read. They have no record, so no entry may match them.
     """
     unusual = managers_elsewhere([table.store for table in tables])
-    proposals = _trace_to_exports([Proposal.of(table, unusual, is_closed=is_closed) for table in tables])
+    proposals = _trace_to_exports([AssetProposal.of(table, unusual, is_closed=is_closed) for table in tables])
     notable = [p for p in proposals if p.personal or p.leaves or p.may_leave]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE]
@@ -362,7 +362,7 @@ def shared_files(
 
 
 def _entries(
-    notable: Sequence[Proposal], written: Collection[str], read: Collection[str], *, is_closed: bool
+    notable: Sequence[AssetProposal], written: Collection[str], read: Collection[str], *, is_closed: bool
 ) -> list[str]:
     """The entries of the policy: for the notable assets, for later exports, and then for all other assets."""
     if is_closed:
@@ -400,7 +400,7 @@ def _entries(
     return entries
 
 
-def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
+def additions(policy: Policy, tables: Sequence[ProjectAsset]) -> tuple[str, str]:
     """The entries that a policy lacks for the tables of a project, and the rule that these entries need.
 
     A notable asset needs an entry of its own, or one that classes its columns. A wildcard is enough for the others.
@@ -411,7 +411,7 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     paths = [(AssetName.of_id(entry.pattern).path, entry) for entry in policy.entries()]
     named = {path for path, _ in paths}
     wide = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
-    entries, added = list[str](), list[Proposal]()
+    entries, added = list[str](), list[AssetProposal]()
     for table in tables:
         asset, proposal = pattern_spelled(f"*/{table.asset}"), proposals.get(table.asset)
         entry = next((entry for pattern, entry in wide if pattern_matches(pattern, asset)), None)
@@ -437,7 +437,7 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     return "\n".join(entries), "" if ruled else PERSONAL_RULE
 
 
-def _wildcard_suffices(entry: AssetRule, proposal: Proposal | None) -> bool:
+def _wildcard_suffices(entry: AssetRule, proposal: AssetProposal | None) -> bool:
     """Whether an entry with a wildcard does for an asset what its own entry would."""
     if proposal is None or entry.columns:
         return True

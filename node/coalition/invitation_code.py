@@ -12,7 +12,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.address import dial_addresses
 from comity.protocol.serialization.identifiers import Digest, MemberId, Timestamp, sha256
 
@@ -28,7 +28,7 @@ _CHECK_DIGITS: Final = 8
 _LOOKS_LIKE: Final = re.compile(rf"{PREFIX}([^./]*|.{{64,}})|[0-9a-z]{{64,}}")
 
 
-class Code(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The contents of a code.
 
     Attributes:
@@ -52,7 +52,7 @@ def seed_of(secret: bytes) -> bytes:
     return sha256(b"comity invitation seed\0" + secret)
 
 
-def format_code(code: Code) -> str:
+def format_code(code: InvitationCode) -> str:
     body = base64.b32encode(msgspec.msgpack.encode(code)).decode().rstrip("=").lower()
     return _framed(body)
 
@@ -73,7 +73,7 @@ def looks_like_code(text: str) -> bool:
     return _LOOKS_LIKE.fullmatch(_unwrapped(text)) is not None
 
 
-def parse_code(pasted: str) -> Code:
+def parse_code(pasted: str) -> InvitationCode:
     """Read a code. No error quotes it, because it is a secret.
 
     Raises:
@@ -85,7 +85,7 @@ def parse_code(pasted: str) -> Code:
     )
     stated = re.match(rf"{PREFIX}([0-9a-f]{{{_LENGTH_DIGITS}}})", text)
     if not text.startswith(PREFIX):
-        raise Refused(
+        raise RequestRefusedError(
             "code_wrong",
             f"The invitation code is truncated or mistyped. It must start with {PREFIX}",
             hint=again,
@@ -97,16 +97,18 @@ def parse_code(pasted: str) -> Code:
             f"The invitation code is truncated. It has {len(text)} of the expected {int(stated[1], 16)}"
             " characters."
         )
-        raise Refused("code_wrong", message, hint=again)
+        raise RequestRefusedError("code_wrong", message, hint=again)
     if _framed(body) != text:
-        raise Refused(
+        raise RequestRefusedError(
             "code_wrong", "The invitation code is mistyped. Its checksum doesn't match.", hint=again
         )
     try:
-        code = msgspec.msgpack.decode(base64.b32decode(body.upper() + "=" * (-len(body) % 8)), type=Code)
+        code = msgspec.msgpack.decode(
+            base64.b32decode(body.upper() + "=" * (-len(body) % 8)), type=InvitationCode
+        )
         return msgspec.structs.replace(code, addresses=dial_addresses(code.addresses))
     except (ValueError, msgspec.MsgspecError, RecursionError) as exc:
-        raise Refused(
+        raise RequestRefusedError(
             "code_wrong",
             "This version of Comity can't read the invitation code.",
             hint="Ask the inviter for a new code.",

@@ -17,7 +17,7 @@ import msgspec
 
 from comity.attestation.authority.signing import Signer, verify_signature
 from comity.node.coalition.cards import Card, format_card, parse_card
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.node.os_utils.process_lock import LOCK_FILE, has_process
 from comity.protocol.bodies.governance import Member
@@ -29,19 +29,19 @@ from comity.protocol.serialization.identifiers import MemberId
 T = TypeVar("T")
 REQUEST_BYTES_MAX: Final = 32_768
 """A card, a certificate and two signatures."""
-Stage: TypeAlias = Literal[
+InvitationStage: TypeAlias = Literal[
     "waiting", "offered", "proposed", "admitted", "used", "withdrawn", "expired", "unreadable"
 ]
 
 
-class Introduction(msgspec.Struct, frozen=True):
+class SignedCard(msgspec.Struct, frozen=True):
     """A card, signed with its organization key. Cards are public, so a card alone could come from anybody."""
 
     card: str
     proof: bytes
 
     @classmethod
-    def of(cls, card: Card, signer: Signer, context: bytes) -> Introduction:
+    def of(cls, card: Card, signer: Signer, context: bytes) -> SignedCard:
         """Sign a card. `context` names the invitation, so that the proof counts nowhere else."""
         text = format_card(card)
         return cls(text, signer.sign(_statement(text, context)))
@@ -58,23 +58,23 @@ def _statement(card: str, context: bytes) -> bytes:
     return b"comity introduction\0" + context + card.encode()
 
 
-class Request(msgspec.Struct, frozen=True):
+class InviteeRequest(msgspec.Struct, frozen=True):
     """All that the newcomer has said so far. `signature` is that of its organization under the draft.
 
     `edition` is the newest edition that the newcomer can judge by. Releases up to 0.4.0 do not state it.
     """
 
-    newcomer: Introduction
+    newcomer: SignedCard
     signature: bytes = b""
     certificate: bytes = b""
     ended: Literal["", "declined", "joined"] = ""
     edition: Annotated[int, msgspec.Meta(ge=Edition.FIFTH.value)] = Edition.FIFTH.value
 
 
-class Offer(msgspec.Struct, frozen=True):
+class InvitationOffer(msgspec.Struct, frozen=True):
     """The inviter's coalition file. Its draft has zeros in the place of the inviter's signature."""
 
-    inviter: Introduction
+    inviter: SignedCard
     file: str
 
 
@@ -85,11 +85,11 @@ class Founders(msgspec.Struct, frozen=True):
     awaited: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
-class Answer(msgspec.Struct, frozen=True):
+class InviterResponse(msgspec.Struct, frozen=True):
     """The state of an invitation. `missing` are members that have not signed; `file` admits the newcomer."""
 
-    stage: Stage
-    offer: Offer | None = None
+    stage: InvitationStage
+    offer: InvitationOffer | None = None
     missing: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     file: str = ""
     founders: Founders = Founders()
@@ -101,14 +101,14 @@ class Invitation(msgspec.Struct, frozen=True):
     until: int
     coalition: str
     via: str | None
-    request: Request | None = None
+    request: InviteeRequest | None = None
 
 
-class Signed(msgspec.Struct, frozen=True):
+class SignedDraftNote(msgspec.Struct, frozen=True):
     """The newcomer's note of the draft that it has signed. With it, `join` goes on without the organization key."""
 
     draft: bytes
-    request: Request
+    request: InviteeRequest
 
 
 def unpacked(data: bytes, form: type[T]) -> T:
@@ -121,15 +121,15 @@ def unpacked(data: bytes, form: type[T]) -> T:
 
 _FILE_NAMES: Final[dict[type, str]] = {
     Invitation: "invitation",
-    Offer: "offer",
+    InvitationOffer: "offer",
     Founders: "founders",
-    Signed: "signed",
+    SignedDraftNote: "signed",
 }
 """The file in an invitation's directory that stores each type. Earlier releases wrote these names."""
 
 
 @dataclass(frozen=True, slots=True)
-class Folder:
+class InvitationFolder:
     """The folder of one invitation, named by the newcomer's public transport key. Each form has a file there.
 
     The node writes `Invitation`. The inviter's command writes `Founders` and `Offer`, and holds the lock while it runs.
@@ -139,7 +139,7 @@ class Folder:
     path: Path
 
     @classmethod
-    def of(cls, home: Home, key: bytes) -> Folder:
+    def of(cls, home: NodeDirectory, key: bytes) -> InvitationFolder:
         return cls(home.invitations / key.hex())
 
     def make(self) -> None:

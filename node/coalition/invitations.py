@@ -16,33 +16,33 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 import trio
 
-from comity.gossip.invitees import Receiver
+from comity.gossip.invitees import InviteeServer
 from comity.gossip.transport import Transport
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.cards import Card, parse_card, read_card
 from comity.node.coalition.coalition_file import format_coalition, parse_coalition, read_coalition
 from comity.node.coalition.epoch_proposals import proposals
 from comity.node.coalition.epoch_signing import certificate_for
 from comity.node.coalition.invitation_messages import (
     REQUEST_BYTES_MAX,
-    Answer,
-    Folder,
     Founders,
     Invitation,
-    Offer,
-    Request,
+    InvitationFolder,
+    InvitationOffer,
+    InviteeRequest,
+    InviterResponse,
     unpacked,
 )
 from comity.node.coalition.memberships import place_of
 from comity.node.core.peers import peers_from
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.node_dir.address import is_local
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.limits import SIGNING_S_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_responses import OpenedInvitation
+    from comity.node.client.governance_responses import InvitationResponse
 
 DIRECT_MAX: Final = 32
 """Invitations at the node's own address, enough for each member of two coalitions. Ended ones make room."""
@@ -56,7 +56,7 @@ ANSWER_AFTER_S: Final = 0.1
 """The pause before each answer, so that the holder of a code cannot keep the node busy."""
 
 
-class _Receiving(Transport, Receiver, Protocol):
+class _InviteeTransport(Transport, InviteeServer, Protocol):
     """A transport that has peers, and receives newcomers."""
 
 
@@ -64,16 +64,16 @@ class _Receiving(Transport, Receiver, Protocol):
 class InvitingCoalition:
     """The parts of a node in one coalition. `addresses` returns those of all nodes, by name."""
 
-    service: Service
-    transport: _Receiving
+    service: CoalitionService
+    transport: _InviteeTransport
     addresses: Callable[[], dict[str, tuple[str, ...]]]
 
 
 @dataclass
-class Invitations:
+class InvitationServer:
     """The invitations of one node. `hostings` are by the id of the coalition, in hex."""
 
-    home: Home
+    home: NodeDirectory
     hostings: Mapping[str, InvitingCoalition]
     nursery: trio.Nursery
     _served: dict[bytes, tuple[str | None, trio.CancelScope]] = field(
@@ -84,18 +84,18 @@ class Invitations:
         """Serve the invitations of an earlier process."""
         for path in self.home.invitations.glob("*/invitation"):
             with suppress(ConfigError, ValueError):
-                if noted := Folder(path.parent).read(Invitation):
+                if noted := InvitationFolder(path.parent).read(Invitation):
                     self.nursery.start_soon(self._serve, bytes.fromhex(path.parent.name), noted)
 
-    async def open(self, key: bytes, until: int, coalition: str) -> OpenedInvitation:
+    async def open(self, key: bytes, until: int, coalition: str) -> InvitationResponse:
         """Open an invitation, at this node's address or at that of a connected member.
 
         Raises:
             Refused: `not_found`: no command waits for it; `invitation_unreachable`.
         """
-        folder = Folder.of(self.home, key)
+        folder = InvitationFolder.of(self.home, key)
         if not folder.has_command or key in self._served:
-            raise Refused(
+            raise RequestRefusedError(
                 "not_found",
                 "No running command is waiting for this invitation. The node opens an invitation only once,"
                 " and only while the command that created it is running.",
@@ -125,7 +125,7 @@ class Invitations:
                     return {"via": via or "", "via_key": via_key.hex(), "addresses": outer or [*addresses]}
                 self._served.pop(key)[1].cancel()
         self._forget(key)
-        raise Refused(
+        raise RequestRefusedError(
             "invitation_unreachable",
             problem,
             409,
@@ -137,7 +137,7 @@ class Invitations:
         beside = [key for key, (other, _) in self._served.items() if other == via]
         most = DIRECT_MAX if via is None else RELAYED_MAX
         for key in tuple(beside):
-            folder = Folder.of(self.home, key)
+            folder = InvitationFolder.of(self.home, key)
             if len(beside) >= most and not folder.has_command and not await self._is_pending(folder):
                 beside.remove(key)
                 self._forget(key)
@@ -148,7 +148,7 @@ class Invitations:
     def _forget(self, key: bytes) -> None:
         if key in self._served:
             self._served.pop(key)[1].cancel()
-        shutil.rmtree(Folder.of(self.home, key).path, ignore_errors=True)
+        shutil.rmtree(InvitationFolder.of(self.home, key).path, ignore_errors=True)
 
     async def _serve(
         self, key: bytes, noted: Invitation, *, task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED
@@ -156,7 +156,7 @@ class Invitations:
         """Answer the newcomer until the code expires, and longer if the newcomer has signed and waits."""
         hosting = self.hostings.get(noted.coalition)
         via, hosting = noted.via if hosting else None, hosting or next(iter(self.hostings.values()))
-        clock, folder = hosting.service.core.clock, Folder.of(self.home, key)
+        clock, folder = hosting.service.core.clock, InvitationFolder.of(self.home, key)
         async with trio.open_nursery() as nursery:
             self._served[key] = via, nursery.cancel_scope
             answer = partial(self._answer, key, clock.now)
@@ -171,9 +171,9 @@ class Invitations:
                 await trio.sleep(LOOK_EVERY_S)
             self._forget(key)
 
-    async def _is_pending(self, folder: Folder) -> bool:
+    async def _is_pending(self, folder: InvitationFolder) -> bool:
         with suppress(ComityError, OSError):
-            noted, offer = folder.read(Invitation), folder.read(Offer)
+            noted, offer = folder.read(Invitation), folder.read(InvitationOffer)
             request = noted.request if noted else None
             if request and offer and request.signature and not request.ended:
                 return await self._progress(offer, parse_card(request.newcomer.card)) is not None
@@ -182,25 +182,27 @@ class Invitations:
     async def _answer(self, key: bytes, now: Callable[[], int], data: bytes) -> bytes:
         await trio.sleep(ANSWER_AFTER_S)
         try:
-            request = unpacked(data if len(data) <= REQUEST_BYTES_MAX else b"", Request)
+            request = unpacked(data if len(data) <= REQUEST_BYTES_MAX else b"", InviteeRequest)
             card = request.newcomer.proven(key + read_card(self.home.card).transport_key)
         except ConfigError:
-            return msgspec.msgpack.encode(Answer("unreadable"))
+            return msgspec.msgpack.encode(InviterResponse("unreadable"))
         return msgspec.msgpack.encode(
-            await self._take_request(Folder.of(self.home, key), request, card, now())
+            await self._take_request(InvitationFolder.of(self.home, key), request, card, now())
         )
 
-    async def _take_request(self, folder: Folder, request: Request, card: Card, now: int) -> Answer:
+    async def _take_request(
+        self, folder: InvitationFolder, request: InviteeRequest, card: Card, now: int
+    ) -> InviterResponse:
         """Note the news in a request, and say how the invitation stands. The first card uses the code up."""
         # The lock is read first: the command ends only after it has proposed the draft.
-        has_command, noted, offer = folder.has_command, folder.read(Invitation), folder.read(Offer)
+        has_command, noted, offer = folder.has_command, folder.read(Invitation), folder.read(InvitationOffer)
         if noted is None:
-            return Answer("withdrawn")
+            return InviterResponse("withdrawn")
         known, is_open = noted.request, has_command and now < noted.until
         if known is None:
-            known = Request(request.newcomer, edition=request.edition) if is_open else None
+            known = InviteeRequest(request.newcomer, edition=request.edition) if is_open else None
         elif known.ended or replace(parse_card(known.newcomer.card), addresses=card.addresses) != card:
-            return Answer("used")
+            return InviterResponse("used")
         elif known.signature and request.ended == "joined":
             known = msgspec.structs.replace(known, ended="joined")
         elif not known.signature and is_open and offer and (request.signature or request.ended):
@@ -210,13 +212,13 @@ class Invitations:
         is_signed = known is not None and bool(known.signature)
         progress = await self._progress(offer, card) if offer and is_signed else None
         if progress is None and not (is_open or (has_command and is_signed)):
-            return Answer("withdrawn" if now < noted.until or is_signed else "expired")
+            return InviterResponse("withdrawn" if now < noted.until or is_signed else "expired")
         founders = folder.read(Founders) or Founders()
         if offer and not request.signature:
-            return Answer("offered", offer, founders=founders)
-        return progress or Answer("waiting", founders=founders)
+            return InviterResponse("offered", offer, founders=founders)
+        return progress or InviterResponse("waiting", founders=founders)
 
-    async def _progress(self, offer: Offer, card: Card) -> Answer | None:
+    async def _progress(self, offer: InvitationOffer, card: Card) -> InviterResponse | None:
         """The state of the offered draft; None if the inviter has not signed it, or another draft was chosen."""
         offered = parse_coalition(offer.file)
         if offered.draft is None or offered.coalition is None:
@@ -230,13 +232,15 @@ class Invitations:
             for proposal in listed:
                 if proposal["draft"] == draft.hex():
                     is_over = proposal["state"] in ("withdrawn", "ended")
-                    return Answer("withdrawn" if is_over else "proposed", missing=tuple(proposal["missing"]))
+                    return InviterResponse(
+                        "withdrawn" if is_over else "proposed", missing=tuple(proposal["missing"])
+                    )
         path = place_of(self.home, offered.coalition).coalition
         file = read_coalition(path) if path.exists() else None
         if file is None or all(epoch.id != draft for epoch in file.epochs):
-            return Answer("proposed") if is_chosen else None
+            return InviterResponse("proposed") if is_chosen else None
         if card.member not in file.in_force:
             return None
         if certificate_for(file.records, card.node, card.node_key) is None:
-            return Answer("proposed")
-        return Answer("admitted", file=format_coalition(file))
+            return InviterResponse("proposed")
+        return InviterResponse("admitted", file=format_coalition(file))

@@ -4,26 +4,32 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from comity.node.client.coalition_choice import COALITIONS_MAX, HomeCoalition, Part, chosen, present
-from comity.node.client.problems import Refused
+from comity.node.client.coalition_choice import (
+    COALITIONS_MAX,
+    CoalitionMembership,
+    MembershipStatus,
+    chosen,
+    present,
+)
+from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.asset_coverage import reach_of, read_note
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
+class JoinedCoalition:
     """One coalition of a home, with its place in the home and its file."""
 
-    home: Home
+    home: NodeDirectory
     file: CoalitionFile
-    belonging: HomeCoalition
+    belonging: CoalitionMembership
 
 
-def memberships(home: Home) -> list[Membership]:
+def memberships(home: NodeDirectory) -> list[JoinedCoalition]:
     """The coalitions of a home whose files can be read, beginning with the first. `unreadable` has the others.
 
     Raises:
@@ -34,19 +40,21 @@ def memberships(home: Home) -> list[Membership]:
         raise next(iter(errors.values()))
     member = read_config(home.config).member if files else ""
     succeeded = {epoch_of(file.epochs[0]).founded_from for file in files.values() if file.epochs}
-    joined: list[Membership] = []
+    joined: list[JoinedCoalition] = []
     for place, file in files.items():
-        part: Part = "member"
+        part: MembershipStatus = "member"
         if any(epoch.id in succeeded for epoch in file.epochs):
             part = "succeeded"
         elif place.left.exists() or member not in file.in_force:
             part = "left"
-        joined.append(Membership(place, file, HomeCoalition(file.name, (file.coalition or b"").hex(), part)))
+        joined.append(
+            JoinedCoalition(place, file, CoalitionMembership(file.name, (file.coalition or b"").hex(), part))
+        )
     return joined
 
 
-def _read(home: Home) -> tuple[dict[Home, CoalitionFile], dict[Home, ConfigError]]:
-    files, errors = dict[Home, CoalitionFile](), dict[Home, ConfigError]()
+def _read(home: NodeDirectory) -> tuple[dict[NodeDirectory, CoalitionFile], dict[NodeDirectory, ConfigError]]:
+    files, errors = dict[NodeDirectory, CoalitionFile](), dict[NodeDirectory, ConfigError]()
     for place in home.places():
         try:
             files[place] = read_coalition(place.coalition)
@@ -55,19 +63,19 @@ def _read(home: Home) -> tuple[dict[Home, CoalitionFile], dict[Home, ConfigError
     return files, errors
 
 
-def unreadable(home: Home) -> dict[Home, ConfigError]:
+def unreadable(home: NodeDirectory) -> dict[NodeDirectory, ConfigError]:
     """The coalitions of a home whose files are lost or cannot be read, each with the error."""
     return _read(home)[1]
 
 
-def coalition_problems(home: Home) -> dict[Home, tuple[str, str]]:
+def coalition_problems(home: NodeDirectory) -> dict[NodeDirectory, tuple[str, str]]:
     """The coalitions whose file is unreadable, or for which the node has noted a problem: name and reason of each."""
     notes = {place: read_note(place) for place in home.places()}
     out = {place: (note.name, note.problem) for place, note in notes.items() if note and note.problem}
     return out | {place: (reach_of(place).name, str(error)) for place, error in unreadable(home).items()}
 
 
-def home_coalitions(home: Home) -> dict[Home, HomeCoalition]:
+def home_coalitions(home: NodeDirectory) -> dict[NodeDirectory, CoalitionMembership]:
     """All coalitions of a home. One whose file cannot be read has the name in its note.
 
     Raises:
@@ -77,20 +85,20 @@ def home_coalitions(home: Home) -> dict[Home, HomeCoalition]:
     for place in home.places():
         if place not in by_place:
             reach = reach_of(place)
-            by_place[place] = HomeCoalition(
+            by_place[place] = CoalitionMembership(
                 reach.name, reach.coalition, "left" if place.left.exists() else "member"
             )
     return by_place
 
 
-def taken_part_in(home: Home) -> list[Membership]:
+def taken_part_in(home: NodeDirectory) -> list[JoinedCoalition]:
     """The coalitions of a home that the organization takes part in, or else all."""
     joined = memberships(home)
     parts = present([membership.belonging for membership in joined])
     return [membership for membership in joined if membership.belonging in parts]
 
 
-def chosen_coalition(home: Home, named: str = "") -> tuple[Home, str]:
+def chosen_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirectory, str]:
     """The home with the coalition that is meant, and the id in hex that tells a node so.
 
     If several coalitions or none could be meant, the home raises an error only when a file of one is needed. So a
@@ -104,21 +112,21 @@ def chosen_coalition(home: Home, named: str = "") -> tuple[Home, str]:
     homes = home_coalitions(home)
     try:
         choice = chosen(list(homes.values()), named)
-    except Refused as exc:
+    except RequestRefusedError as exc:
         return replace(home, undecided=exc), named
     place = next(place for place in homes if homes[place] == choice)
     # Without a name the node chooses: it also finds what belongs to a coalition that the organization has left.
     return place, (choice.coalition or named) if named else ""
 
 
-def place_of(home: Home, coalition: bytes) -> Home:
+def place_of(home: NodeDirectory, coalition: bytes) -> NodeDirectory:
     """The place of a coalition in a home, whether or not the home has joined it.
 
     Raises:
         ConfigError: the home has as many coalitions as it may have; or a coalition file cannot be read.
     """
-    first = Home(home.path)
-    further = Home(home.path, coalition.hex()[:32])
+    first = NodeDirectory(home.path)
+    further = NodeDirectory(home.path, coalition.hex()[:32])
     if further in home.places():
         return further
     if _may_hold(first, coalition):
@@ -131,7 +139,7 @@ def place_of(home: Home, coalition: bytes) -> Home:
     return further
 
 
-def _may_hold(first: Home, coalition: bytes) -> bool:
+def _may_hold(first: NodeDirectory, coalition: bytes) -> bool:
     """Whether the first place of a home is that of a coalition, or is free."""
     try:
         return read_coalition(first.coalition).coalition == coalition
@@ -143,7 +151,7 @@ def _may_hold(first: Home, coalition: bytes) -> bool:
         return True
 
 
-def require_new_name(home: Home, file: CoalitionFile) -> None:
+def require_new_name(home: NodeDirectory, file: CoalitionFile) -> None:
     """Check that a coalition that is new to a home cannot be mistaken for one that the home takes part in.
 
     Raises:

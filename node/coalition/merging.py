@@ -22,14 +22,14 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class CoalitionFileCopy:
     """A coalition file, and what errors call it."""
 
     source: str
     file: CoalitionFile
 
 
-def merge_copies(copies: Sequence[Copy]) -> CoalitionFile:
+def merge_copies(copies: Sequence[CoalitionFileCopy]) -> CoalitionFile:
     """One file with the epochs, signatures, nodes and records of all copies.
 
     Raises:
@@ -61,7 +61,7 @@ def merge_copies(copies: Sequence[Copy]) -> CoalitionFile:
     return completed(merged)
 
 
-def _require_same_coalition(first: Copy, other: Copy) -> None:
+def _require_same_coalition(first: CoalitionFileCopy, other: CoalitionFileCopy) -> None:
     if other.file.coalition == first.file.coalition:
         return
     if first.file.epochs or other.file.epochs:
@@ -72,7 +72,7 @@ def _require_same_coalition(first: Copy, other: Copy) -> None:
     )
 
 
-def _merged_epochs(copies: Sequence[Copy]) -> dict[int, SignedRecord]:
+def _merged_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecord]:
     """The epoch records of all copies by their number, drafts among them, each with everybody's signatures."""
     by_number: dict[int, tuple[str, SignedRecord]] = {}
     for copy in copies:
@@ -88,7 +88,7 @@ def _merged_epochs(copies: Sequence[Copy]) -> dict[int, SignedRecord]:
     return {number: record for number, (_, record) in by_number.items()}
 
 
-def _governing(copies: Sequence[Copy]) -> list[SignedRecord]:
+def _governing(copies: Sequence[CoalitionFileCopy]) -> list[SignedRecord]:
     """Every other record once. If two have the same name and number, the one with the smaller id stays.
 
     A member that signs two copies certifies its node in both. Both records say the same, and neither would count
@@ -120,7 +120,7 @@ def _certified_keys(record: SignedRecord) -> tuple[Any, ...]:
     return (body.node, body.key, body.transport_key) if isinstance(body, NodeCertificate) else ()
 
 
-def _merged_members(copies: Sequence[Copy]) -> tuple[MemberEntry, ...]:
+def _merged_members(copies: Sequence[CoalitionFileCopy]) -> tuple[MemberEntry, ...]:
     """Every member once, with the nodes that any copy lists."""
     by_id: dict[str, MemberEntry] = {}
     for copy in copies:

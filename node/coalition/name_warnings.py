@@ -27,7 +27,7 @@ from comity.protocol.bodies.governance import Member, Policy, Taxonomy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.protocol.serialization.toml_document import Key, TomlDocument, nearest
+from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, nearest
 
 _NEAR: Final = 0.75
 """How alike a part of a path and a misspelling of it are, by difflib's ratio."""
@@ -193,7 +193,7 @@ def _namespaces(members: Iterable[Member] | None) -> frozenset[str] | None:
 
 
 def _member_warnings(
-    document: TomlDocument, key: Key, named: Iterable[str], members: Sequence[str]
+    document: TomlDocument, key: KeyPath, named: Iterable[str], members: Sequence[str]
 ) -> Iterator[FileWarning]:
     for name in named:
         if name not in members:

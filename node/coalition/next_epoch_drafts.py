@@ -12,7 +12,7 @@ from typing import Any, Final, TypedDict, Unpack
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.epochs import BALLOT_KEYS
 from comity.attestation.authority.signing import Signer, add_signature, key_id
 from comity.attestation.bundles.engine_ids import ENGINES, engine_id, vectors_digest
@@ -29,8 +29,8 @@ from comity.node.coalition.epoch_signing import (
 )
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.policy_editions import require_readable
-from comity.node.node_dir.keystore import Passphrase, is_encrypted, is_public, load_key, load_public
-from comity.node.node_dir.signing_devices import Device
+from comity.node.node_dir.keystore import PassphraseCallback, is_encrypted, is_public, load_key, load_public
+from comity.node.node_dir.signing_devices import SigningDevice
 from comity.protocol.bodies.governance import Epoch, Member, PublicKey, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition, engine_for
 from comity.protocol.errors import ConfigError
@@ -42,7 +42,7 @@ KEYS_MAX: Final = 8
 """Keys of one organization: as many as an epoch allows."""
 
 
-class Changes(TypedDict, total=False):
+class EpochChanges(TypedDict, total=False):
     """The parts of the next epoch that differ from the newest one. Parts that are not given stay as they are."""
 
     cards: Sequence[Card]
@@ -63,7 +63,7 @@ class Changes(TypedDict, total=False):
 
 
 def draft_successor(
-    file: CoalitionFile, author: Author, now: int, **changes: Unpack[Changes]
+    file: CoalitionFile, author: SigningIdentity, now: int, **changes: Unpack[EpochChanges]
 ) -> CoalitionFile:
     """Draft the next epoch of a founded coalition: with other members, another taxonomy or other policies.
 
@@ -124,7 +124,7 @@ def draft_successor(
     return CoalitionFile(file.name, now, tuple(listed.values()), (*file.records, *records), draft)
 
 
-def _entries(file: CoalitionFile, author: Author, changes: Changes) -> dict[str, MemberEntry]:
+def _entries(file: CoalitionFile, author: SigningIdentity, changes: EpochChanges) -> dict[str, MemberEntry]:
     """The organizations of the file and the new ones, by their ids."""
     listed = {entry.id: entry for entry in file.members}
     listed |= {card.member: card.entry() for card in changes.get("cards", ())}
@@ -133,7 +133,7 @@ def _entries(file: CoalitionFile, author: Author, changes: Changes) -> dict[str,
     return listed
 
 
-def _members_after(before: Epoch, changes: Changes) -> list[str]:
+def _members_after(before: Epoch, changes: EpochChanges) -> list[str]:
     """Raises: ConfigError: a newcomer is a member already, or the leaving organization is no member or the last one."""
     present, leaving = {member.id for member in before.members}, changes.get("without", "")
     coming = {card.member for card in changes.get("cards", ())}
@@ -193,7 +193,7 @@ def _ballot_key_after(entry: MemberEntry, before: Epoch, chosen: Mapping[str, Pu
 
 
 def read_keys(
-    places: Sequence[Path | Device], passphrase: Passphrase
+    places: Sequence[Path | SigningDevice], passphrase: PassphraseCallback
 ) -> tuple[tuple[PublicKey, ...], Signer | None]:
     """The public keys of some files and devices, and the first key among them that can sign; None if there is none.
 
@@ -203,7 +203,7 @@ def read_keys(
     public: list[PublicKey] = []
     private: Signer | None = None
     for place in places:
-        if isinstance(place, Device):
+        if isinstance(place, SigningDevice):
             key: Signer = place
         elif is_public(place):
             public.append(load_public(place))
@@ -217,7 +217,7 @@ def read_keys(
 
 def draft_keys(
     file: CoalitionFile,
-    author: Author,
+    author: SigningIdentity,
     now: int,
     *,
     add: Sequence[PublicKey],

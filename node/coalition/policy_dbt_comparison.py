@@ -27,14 +27,14 @@ from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
 from comity.node.coalition.warnings import FileWarning, warning_at
 from comity.node.node_dir.private_files import read_file, read_toml
-from comity.node.sql_tracing.dbt_manifest import DbtStatement, DbtTable, dbt_tables
+from comity.node.sql_tracing.dbt_manifest import DbtComityMeta, DbtTable, dbt_tables
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import PSEUDONYM
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.name_escaping import AssetName, column_spelled, has_member, parts_of
-from comity.protocol.serialization.toml_document import Key
+from comity.protocol.serialization.toml_document import KeyPath
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
 """Some ten thousand models."""
@@ -44,8 +44,8 @@ _SLIP_CHARS_MIN: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class _Difference:
-    key: Key
+class _PolicyDbtDifference:
+    key: KeyPath
     code: str
     message: str
     hint: str
@@ -90,9 +90,9 @@ def compare_with_dbt(
     Raises:
         ConfigError: the policy cannot be read, or the project states something else than a data class.
     """
-    document, entries = read_toml(file, FILE_BYTES_MAX), Entries(policy.entries(), member)
+    document, entries = read_toml(file, FILE_BYTES_MAX), PolicyEntryIndex(policy.entries(), member)
     governed: dict[int, list[DbtTable]] = defaultdict(list)
-    differences: list[_Difference] = []
+    differences: list[_PolicyDbtDifference] = []
     for table in tables:
         stated, asset = _stated_classes(table), entries.whole(table.asset)
         index = entries.applying_to(asset)
@@ -106,7 +106,9 @@ def compare_with_dbt(
                 f" matches {asset}"
             )
             hint = "add an [[assets]] entry that matches this asset"
-            differences.append(_Difference(("assets",), "dbt_ungoverned", message, hint, table.id, column))
+            differences.append(
+                _PolicyDbtDifference(("assets",), "dbt_ungoverned", message, hint, table.id, column)
+            )
     obligations = _obligations_by_entry(policy)
     for index, group in governed.items():
         differences += _missing_in_contracts(index, entries.rules[index], group)
@@ -132,7 +134,7 @@ def _stated_classes(table: DbtTable) -> dict[str, str]:
     for column, meta in (("", table.meta), *table.columns.items()):
         if "comity" in meta:
             try:
-                classes[column] = msgspec.convert(meta["comity"], DbtStatement).data_class
+                classes[column] = msgspec.convert(meta["comity"], DbtComityMeta).data_class
             except msgspec.ValidationError as exc:
                 text = (
                     f"Invalid meta.comity for {_label(table, column)} in dbt. Expected a mapping such as"
@@ -148,13 +150,15 @@ def _label(table: DbtTable, column: str) -> str:
 
 def _class_differences(
     index: int, rule: AssetRule, table: DbtTable, stated: Mapping[str, str], asset: str
-) -> Iterator[_Difference]:
+) -> Iterator[_PolicyDbtDifference]:
     """Data classes that differ, and columns that the policy lacks."""
     entry = f"a new entry for {asset} above this one" if rule.pattern.endswith("*") else "this entry"
     if "" in stated and not class_within(rule.data_class, stated[""]):
         message = f"{table.id} is classified as {stated['']} in dbt, but as {rule.data_class} in this policy"
         hint = f"use {stated['']} in {entry}, or correct the dbt project"
-        yield _Difference(("assets", index, "data_class"), "dbt_class_differs", message, hint, table.id)
+        yield _PolicyDbtDifference(
+            ("assets", index, "data_class"), "dbt_class_differs", message, hint, table.id
+        )
     key, listed = ("assets", index, "columns"), {c.name: c.column_class for c in rule.columns}
     for column in table.columns:
         wanted, here = stated.get(column), listed.get(column_spelled(column))
@@ -163,14 +167,16 @@ def _class_differences(
             if wanted not in (None, here):
                 message = f"{named} is classified as {wanted} in dbt, but as {here} in this policy"
                 hint = f"use {wanted} in {entry}, or correct the dbt project"
-                yield _Difference(key, "dbt_class_differs", message, hint, table.id, column)
+                yield _PolicyDbtDifference(key, "dbt_class_differs", message, hint, table.id, column)
         elif listed and (wanted or table.contract):
             message = f"{named} is not listed in this entry, so it will be withheld"
             hint = f"list the column {f'as {wanted}' if wanted else 'with its class'} in {entry}"
-            yield _Difference(key, "dbt_column_unlisted", message, hint, table.id, column)
+            yield _PolicyDbtDifference(key, "dbt_column_unlisted", message, hint, table.id, column)
 
 
-def _missing_in_contracts(index: int, rule: AssetRule, tables: Sequence[DbtTable]) -> Iterator[_Difference]:
+def _missing_in_contracts(
+    index: int, rule: AssetRule, tables: Sequence[DbtTable]
+) -> Iterator[_PolicyDbtDifference]:
     """Columns of an entry that no table under it has, if all of these tables have contracts."""
     if all(table.contract for table in tables):
         known = {column_spelled(column) for table in tables for column in table.columns}
@@ -181,7 +187,7 @@ def _missing_in_contracts(index: int, rule: AssetRule, tables: Sequence[DbtTable
             )
             hint = "remove the column from this entry, or add it to the contract"
             key = ("assets", index, "columns")
-            yield _Difference(key, "dbt_column_missing", message, hint, tables[0].id, column)
+            yield _PolicyDbtDifference(key, "dbt_column_missing", message, hint, tables[0].id, column)
 
 
 def _obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
@@ -194,7 +200,7 @@ def _obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
 
 def _count_doubts(
     index: int, rule: AssetRule, tables: Iterable[DbtTable], obligations: Sequence[Obligation]
-) -> Iterator[_Difference]:
+) -> Iterator[_PolicyDbtDifference]:
     """Tables with a column that looks like a count, by its name and its type in dbt, and that no rule compares.
 
     Also tables with a column that seems to name persons, if a rule counts their rows.
@@ -208,17 +214,19 @@ def _count_doubts(
         doubts = (count_doubt(term, [column_spelled(column)], known) for term in obligations if column)
         if doubt := next(filter(None, doubts), None):
             code, message, hint = doubt
-            yield _Difference(("assets", index), code, f"{table.id}: {message}", hint, table.id, column)
+            yield _PolicyDbtDifference(
+                ("assets", index), code, f"{table.id}: {message}", hint, table.id, column
+            )
         classes = dict.fromkeys(() if rule.classed() else map(column_spelled, table.columns), "")
         doubts = (person_doubt(term, obligations, classes) for term in obligations if classes)
         if doubt := next(filter(None, doubts), None):
             code, message, hint = doubt
-            yield _Difference(("assets", index), code, f"{table.id}: {message}", hint, table.id, "")
+            yield _PolicyDbtDifference(("assets", index), code, f"{table.id}: {message}", hint, table.id, "")
 
 
 def _types_changed(
     index: int, rule: AssetRule, tables: Sequence[DbtTable], obligations: Sequence[Obligation]
-) -> Iterator[_Difference]:
+) -> Iterator[_PolicyDbtDifference]:
     """Columns that get another type by a replacement than the project declares."""
     for obligation in obligations:
         generalized = {"year": "integer", "month": "text"}.get(str(obligation.parameters.get("to")))
@@ -234,12 +242,14 @@ def _types_changed(
                         f" {wanted}, but the dbt project declares it as {kind}"
                     )
                     hint = f"set `data_type: {'bigint' if wanted == 'integer' else wanted}` in dbt"
-                    yield _Difference(("assets", index), "type_changes", message, hint, table.id, name)
+                    yield _PolicyDbtDifference(
+                        ("assets", index), "type_changes", message, hint, table.id, name
+                    )
 
 
 def _unmatched_patterns(
-    entries: Entries, tables: Sequence[DbtTable]
-) -> Iterator[tuple[str, _Difference | None]]:
+    entries: PolicyEntryIndex, tables: Sequence[DbtTable]
+) -> Iterator[tuple[str, _PolicyDbtDifference | None]]:
     """Patterns that match no table. A pattern is clearly for dbt if it names a schema of models, or nearly a table."""
     schemas = {_schema_of(t.asset) for t in tables if not t.id.startswith("source.")} - {""}
     names = [*schemas, *(table.asset for table in tables if not entries.names(table.asset))]
@@ -259,7 +269,10 @@ def _unmatched_patterns(
             else "remove the entry if the model no longer exists"
         )
         message = f"{pattern} doesn't match anything in the dbt project"
-        yield pattern, _Difference(("assets", index, "pattern"), "dbt_pattern_unmatched", message, hint)
+        yield (
+            pattern,
+            _PolicyDbtDifference(("assets", index, "pattern"), "dbt_pattern_unmatched", message, hint),
+        )
 
 
 def _schema_of(path: str) -> str:
@@ -271,7 +284,7 @@ def _slips(name: str) -> list[str]:
     return [name, *(name[:i] + name[i + 1 :] for i in range(len(name)) if len(name) >= _SLIP_CHARS_MIN)]
 
 
-class Entries:
+class PolicyEntryIndex:
     """The assets of a policy, as they apply to the project of one organization."""
 
     def __init__(self, rules: Sequence[AssetRule], member: str | None) -> None:

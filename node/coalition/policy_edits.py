@@ -18,7 +18,7 @@ _OWN_TABLE: Final = re.compile(r"\s*\[\[?\s*assets\s*\.")
 """The header of a table within an entry, such as `[assets.mask]`."""
 
 
-class PolicyText:
+class PolicyEditor:
     """The text of a policy file, while it is edited."""
 
     def __init__(self, document: TomlDocument) -> None:

@@ -13,7 +13,7 @@ import msgspec
 from comity.protocol.bodies.governance import (
     ColumnClass,
 )
-from comity.protocol.decision_inputs.execution_modes import WAYS, Way
+from comity.protocol.decision_inputs.execution_modes import WAYS, ExecutionMode
 from comity.protocol.decision_inputs.value_obligations import PERIOD_DAYS_MAX
 from comity.protocol.limits import (
     COLUMN_CHARS_MAX,
@@ -28,8 +28,8 @@ from comity.protocol.pooling.terms import (
     QUESTIONS_PER_DAY,
     TABLES_MAX,
     VALUES_MAX,
-    LeastGroup,
-    PerDay,
+    DailyLimit,
+    MinGroupSize,
 )
 from comity.protocol.serialization.identifiers import (
     ClassName,
@@ -44,7 +44,7 @@ from comity.protocol.serialization.name_escaping import column_spelled
 _Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 """A column's name as the table has it."""
 _Columns: TypeAlias = Annotated[tuple[_Column, ...], msgspec.Meta(max_length=COLUMNS_MAX)]
-ByClass: TypeAlias = dict[Code, tuple[_Column, ...]]
+ColumnsByClass: TypeAlias = dict[Code, tuple[_Column, ...]]
 
 
 class ClassEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -75,7 +75,7 @@ class _ColumnEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=INT_MAX)]
 
 
-class Coarseness(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class GeneralizationSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     first: _Count | None = None
     step: _Count | None = None
 
@@ -153,11 +153,11 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rows_by: ShortText = ""
     unbound: bool | None = None
     columns: dict[_Column, Code] | tuple[_ColumnEntry, ...] = ()
-    column_classes: ByClass = {}
+    column_classes: ColumnsByClass = {}
     drop: tuple[_Column, ...] = ()
     mask: dict[_Column, str | int] | tuple[_Column, ...] = ()
     pseudonymize: dict[_Column, str] | tuple[_Column, ...] = ()
-    generalize: dict[_Column, str | Coarseness] = {}
+    generalize: dict[_Column, str | GeneralizationSpec] = {}
     without_listed: dict[_Column, str | ListEntry] = {}
     only_listed: dict[_Column, str | ListEntry] = {}
     without_flagged: tuple[_Column, ...] = ()
@@ -182,7 +182,7 @@ class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: Code
     columns: tuple[_Column, ...] = ()
-    ways: tuple[Way, ...] = ()
+    ways: tuple[ExecutionMode, ...] = ()
 
 
 class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -221,19 +221,19 @@ class RecognitionEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     until: date | None = None
 
 
-_Places: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=9)]
+_DecimalPlaces: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=9)]
 _Values: TypeAlias = Annotated[tuple[Any, ...], msgspec.Meta(min_length=1, max_length=VALUES_MAX)]
 
 
 class KeyEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     type: str
-    places: _Places | None = None
+    places: _DecimalPlaces | None = None
     values: _Values = ()
 
 
 class MeasureEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     type: str
-    places: _Places | None = None
+    places: _DecimalPlaces | None = None
     bins: tuple[int | float, ...] | dict[str, int | float] = ()
     edges: tuple[int | float, ...] = ()
 
@@ -264,11 +264,11 @@ class TableEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     person: _Column | None = None
     keys: dict[_Column, str | _Values | KeyEntry] = {}
     measures: dict[_Column, str | MeasureEntry] = {}
-    least_group: LeastGroup = LEAST_GROUP
+    least_group: MinGroupSize = LEAST_GROUP
     askers: Annotated[tuple[MemberId, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)] = ()
     approval: ClassName | None = None
     zeros: bool = False
-    questions_per_day: PerDay = QUESTIONS_PER_DAY
+    questions_per_day: DailyLimit = QUESTIONS_PER_DAY
 
 
 class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -308,7 +308,7 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] = "main"
     assets: tuple[AssetEntry, ...] = ()
     closed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
-    column_classes: dict[ClassName, ByClass | _Columns] = {}
+    column_classes: dict[ClassName, ColumnsByClass | _Columns] = {}
     harmless: tuple[str, ...] = ()
     purposes: tuple[PurposeEntry, ...] = ()
     observers: tuple[MemberId, ...] = ()

@@ -18,16 +18,16 @@ import msgspec
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import class_within
 from comity.node.client.step_schemas import PermittedOutput
-from comity.node.coalition.entry_settings import REPLACING, Line
+from comity.node.coalition.entry_settings import REPLACING, EntrySetting
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.policy_file_keys import AssetEntry
-from comity.node.coalition.protections import Protections, classes_in, examples_of
+from comity.node.coalition.protections import AssetProtections, classes_in, examples_of
 from comity.node.coalition.table_terms import ENTRIES
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
 from comity.protocol.serialization.identifiers import pattern_within
 from comity.protocol.serialization.name_escaping import column_spelled
-from comity.protocol.serialization.toml_document import Key, nearest
+from comity.protocol.serialization.toml_document import KeyPath, nearest
 from comity.protocol.serialization.toml_values import quote
 
 _NEAR: Final = 0.8
@@ -56,7 +56,7 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
         (entry.data_class for policy in policies if policy.tables for entry in ENTRIES),
         (release.data_class for policy in policies for release in policy.releases),
     )
-    uses: list[tuple[Key, str]] = [
+    uses: list[tuple[KeyPath, str]] = [
         (("column_classes", name), name)
         for name, table in document.values.get("column_classes", {}).items()
         if isinstance(table, dict)
@@ -73,7 +73,7 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
     _require_named(source, list(_column_classes(source)), named, published)
 
 
-def _column_classes(source: PolicySource) -> Iterator[tuple[Key, str]]:
+def _column_classes(source: PolicySource) -> Iterator[tuple[KeyPath, str]]:
     values = source.lines.document.values
     for data_class, table in values.get("column_classes", {}).items():
         if isinstance(table, list):
@@ -88,7 +88,7 @@ def _column_classes(source: PolicySource) -> Iterator[tuple[Key, str]]:
 
 
 def _require_named(
-    source: PolicySource, uses: Sequence[tuple[Key, str]], named: set[str], published: Collection[str]
+    source: PolicySource, uses: Sequence[tuple[KeyPath, str]], named: set[str], published: Collection[str]
 ) -> None:
     counts = Counter(name.partition("/")[0] for _, name in uses)
     for key, name in (use for use in uses if use[1] not in named):
@@ -124,7 +124,7 @@ def check_lines(
     @cache
     def dropped_in(position: int) -> set[str]:
         asset = examples_of(entries[position].pattern)[0]
-        return Protections.of(source.policy.rules, entries[position], asset, classes).dropped
+        return AssetProtections.of(source.policy.rules, entries[position], asset, classes).dropped
 
     for line in source.lines:
         entry = entries[line.position]
@@ -171,7 +171,10 @@ def _require_classes_apply(source: PolicySource) -> None:
 
 
 def _require_kept(
-    source: PolicySource, line: Line, assets: Sequence[AssetForecast], dropped_in: Callable[[int], set[str]]
+    source: PolicySource,
+    line: EntrySetting,
+    assets: Sequence[AssetForecast],
+    dropped_in: Callable[[int], set[str]],
 ) -> None:
     """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
     entries = source.policy.entries()

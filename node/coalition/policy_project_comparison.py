@@ -11,7 +11,7 @@ from difflib import SequenceMatcher
 from functools import cached_property
 
 from comity.attestation.policy.exports import lines_of
-from comity.node.client.export_detection import MadeTable, sign_of_leaving
+from comity.node.client.export_detection import ProjectAsset, sign_of_leaving
 from comity.node.client.problems import first_of
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.initial_policy import EXPORT_PREFIXES
@@ -43,7 +43,7 @@ class ProjectComparison:
     """
 
     def __init__(
-        self, source: PolicySource, tables: Sequence[MadeTable], external: Collection[str], member: str
+        self, source: PolicySource, tables: Sequence[ProjectAsset], external: Collection[str], member: str
     ) -> None:
         self._policy, self._document, self._member = source.policy, source.lines.document, member
         self._tables = {table.asset: table for table in tables}
@@ -176,7 +176,7 @@ class ProjectComparison:
                 stack += (name for name in table.parents if name in self._tables and name not in entered)
         return self._personal[asset]
 
-    def _select_personal(self, table: MadeTable) -> set[str]:
+    def _select_personal(self, table: ProjectAsset) -> set[str]:
         entry = self._entries[table.asset] or AssetRule(
             "*/**", "internal", column_classes=self._policy.column_classes
         )

@@ -17,13 +17,18 @@ from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.possible_values import TextDomain
 from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.attestation.policy.rules import ACTIONS, ParsedRule, examine
-from comity.attestation.policy.satisfiability import Premises, certain_from, like_pattern, possible_from
+from comity.attestation.policy.satisfiability import (
+    RequestAssumptions,
+    certain_from,
+    like_pattern,
+    possible_from,
+)
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
 from comity.node.client.flag_names import is_flag_name
 from comity.node.client.problems import first_of
 from comity.node.messages.coded_reasons import obligation_form
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.bodies.outcome import Mode, Obligation
+from comity.protocol.bodies.outcome import Obligation, OutcomeKind
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
     PLAIN,
@@ -87,7 +92,7 @@ def classes_in(entry: AssetRule, name: str) -> set[str]:
 
 
 @dataclass(slots=True)
-class Protections:
+class AssetProtections:
     """The effects of one policy on one asset.
 
     Attributes:
@@ -104,10 +109,10 @@ class Protections:
     rules_on: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict[str, set[str]](set))
 
     @classmethod
-    def of(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> Protections:
+    def of(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> AssetProtections:
         """Read some rules for an asset, which may have columns of some classes."""
         protections, classes = cls(entry), sorted(classes)
-        premises = {action: Premises(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
+        premises = {action: RequestAssumptions(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
         name = tuple(asset)
         for written, patterns in _forbids_in(rules):
             if all(meets(pattern, name) for pattern in patterns):
@@ -115,7 +120,9 @@ class Protections:
                     protections._add(written, premises[action], asset, classes)
         return protections
 
-    def _add(self, written: ParsedRule, premises: Premises, asset: str, classes: Sequence[str]) -> None:
+    def _add(
+        self, written: ParsedRule, premises: RequestAssumptions, asset: str, classes: Sequence[str]
+    ) -> None:
         known = {
             "name": TextDomain("asset", only=frozenset([asset])),
             "column_class": TextDomain("column class"),
@@ -128,7 +135,7 @@ class Protections:
             if not possible_from(state, premises, written.policy):
                 continue
             self.rules_on[name].add(written.rule.id)
-            if effects.mode is Mode.RESTRICT and certain_from(state, premises, written.policy):
+            if effects.mode is OutcomeKind.RESTRICT and certain_from(state, premises, written.policy):
                 self.dropped.update([name] if premises.action == "include" else [])
                 self.obligations += (single for term in effects.obliges for single in _by_column(term))
             else:
@@ -177,7 +184,7 @@ class Protections:
         export = self.entry.export
         return None if export is None or export.any_column else export.columns
 
-    def _lost_of_export(self, other: Protections) -> Iterator[str]:
+    def _lost_of_export(self, other: AssetProtections) -> Iterator[str]:
         """The locks of an export that another policy lacks: its list, its classes, and the search of values."""
         export, weaker = self.entry.export, other.entry.export
         if export is None:
@@ -202,7 +209,7 @@ class Protections:
         ]:
             yield from _describe_plain_checks(plain)
 
-    def lost_in(self, other: Protections) -> Iterator[str]:
+    def lost_in(self, other: AssetProtections) -> Iterator[str]:
         """The protections that are weaker in another policy, each as a phrase in the imperative."""
         names = dict.fromkeys(column.name for column in (*self.entry.classed(), *other.entry.classed()))
         # A long list is cut, and the wildcards are mostly those of `comity init`.
@@ -296,7 +303,7 @@ def _implies(term: Obligation, wanted: Obligation) -> bool:
     return (term.code, parameters) == (wanted.code, wanted.parameters)
 
 
-class Comparison:
+class PolicyComparison:
     """Compares two versions of a policy, asset by asset. A changed rule with conditions is lost and gained."""
 
     def __init__(self, before: Policy, after: Policy) -> None:
@@ -314,7 +321,7 @@ class Comparison:
     def added(self, asset: str) -> list[str]:
         """As `gained`, and the changes between a mask and a drop."""
         before, after = (
-            Protections.of(policy.rules, entry, asset, ()).obligations
+            AssetProtections.of(policy.rules, entry, asset, ()).obligations
             if (entry := policy.entry_for(asset))
             else []
             for policy in (self.before, self.after)
@@ -324,7 +331,7 @@ class Comparison:
         masked = [name for term in masks for name in columns_of(term.parameters)]
         entry, dropped = self.after.entry_for(asset), list[str]()
         if entry and masked:
-            effects = Protections.of(self.after.rules, entry, asset, self.classes)
+            effects = AssetProtections.of(self.after.rules, entry, asset, self.classes)
             dropped = [f"drop {name}" for name in masked if effects.drops(column_spelled(name))]
         return list(dict.fromkeys([*self.gained(asset), *new, *dropped]))
 
@@ -364,7 +371,7 @@ class Comparison:
             return []
         if entry.export is not None and entry.export.columns and PERSONAL in inherited:
             return [f"treat more input columns as {PERSONAL}"]
-        effects = Protections.of(self.after.rules, entry, asset, inherited)
+        effects = AssetProtections.of(self.after.rules, entry, asset, inherited)
         withheld = {*effects.dropped, *(term.parameters.get("class") for term in effects.obligations)}
         return [
             f"withhold more input columns that have class {name}" for name in sorted(inherited & withheld)
@@ -377,9 +384,11 @@ class Comparison:
             return []
         phrases = [GOVERN] if counterpart is None else []
         if (entry, policy.rules) != (counterpart, other.rules):
-            bare = Protections(AssetRule(entry.pattern, entry.data_class))
-            weaker = Protections.of(other.rules, counterpart, renamed, self.classes) if counterpart else bare
-            phrases += Protections.of(policy.rules, entry, asset, self.classes).lost_in(weaker)
+            bare = AssetProtections(AssetRule(entry.pattern, entry.data_class))
+            weaker = (
+                AssetProtections.of(other.rules, counterpart, renamed, self.classes) if counterpart else bare
+            )
+            phrases += AssetProtections.of(policy.rules, entry, asset, self.classes).lost_in(weaker)
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
             phrases.append("seal (encrypt) it")
         if policy.releases and not (other.releases and _gives_no_more(other, counterpart, policy, entry)):

@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from comity.node.client.export_detection import MadeTable
+from comity.node.client.export_detection import ProjectAsset
 from comity.protocol.serialization.identifiers import AssetId, has_form
 from comity.protocol.serialization.name_escaping import asset_spelled
 
@@ -21,7 +21,7 @@ _NAME_CHARS_MAX: Final = 64
 _OTHER_CODE: Final = frozenset({"node_modules", "site-packages", "tests", "venv"})
 
 
-def scripted_tables(folder: Path) -> list[MadeTable]:
+def scripted_tables(folder: Path) -> list[ProjectAsset]:
     """The outputs that `with comity.step(...)` names in plain strings, each with the strings of its block."""
     tables = {table.asset: table for path in _scripts(folder) for table in _tables_in(path)}
     return [tables[name] for name in sorted(tables) if has_form(f"a.example/{asset_spelled(name)}", AssetId)]
@@ -38,7 +38,7 @@ def _scripts(folder: Path) -> Iterator[Path]:
                 yield from (directory / name for name in sorted(files) if name.endswith(".py"))
 
 
-def _tables_in(path: Path) -> Iterator[MadeTable]:
+def _tables_in(path: Path) -> Iterator[ProjectAsset]:
     try:
         source = path.read_bytes() if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX else b""
         nodes = list(ast.walk(ast.parse(source if b"comity" in source else b"")))
@@ -56,7 +56,7 @@ def _tables_in(path: Path) -> Iterator[MadeTable]:
                 case ast.Call(func=ast.Attribute(attr="step") | ast.Name(id="step"), keywords=keywords):
                     named = {keyword.arg: _assets(keyword.value, values) for keyword in keywords}
                     for asset in named.get("outputs", ()):
-                        yield MadeTable(asset, mentioned=mentioned, parents=named.get("inputs", ()))
+                        yield ProjectAsset(asset, mentioned=mentioned, parents=named.get("inputs", ()))
                 case _:
                     pass
 

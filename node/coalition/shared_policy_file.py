@@ -16,7 +16,7 @@ from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.epoch_view import policies_of
 from comity.node.coalition.governance_files import PolicySource, read_policy
 from comity.node.coalition.initial_policy import TAXONOMY_FILE, shared_files
-from comity.node.coalition.policy_edits import PolicyText
+from comity.node.coalition.policy_edits import PolicyEditor
 from comity.protocol.bodies.governance import AssetRule, Export, Policy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import assets_as_written, column_as_written
@@ -90,7 +90,7 @@ def _proposed_files(path: Path, policy: Policy) -> dict[Path, str]:
 
 
 def _with_lists(source: PolicySource, policy: Policy) -> str:
-    text = PolicyText(source.lines.document)
+    text = PolicyEditor(source.lines.document)
     for data_class in set(policy.closed).difference(source.policy.closed):
         text.close(data_class)
     for entry in policy.assets:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.epoch_signing import epoch_of, is_by_ballot
 from comity.node.coalition.warnings import FileWarning, warning
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translated, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
@@ -30,7 +30,7 @@ SIGNED_BYTES_MAX: Final = 1_048_576
 """Some five thousand epochs: a coalition that changes every day has one for more than ten years."""
 
 
-class Signed(msgspec.Struct, frozen=True):
+class SignedDraftEntry(msgspec.Struct, frozen=True):
     """The successor of one epoch that was signed here, by its id.
 
     Attributes:
@@ -49,7 +49,7 @@ class Signed(msgspec.Struct, frozen=True):
 
 
 def keep_to_successor(
-    home: Home,
+    home: NodeDirectory,
     member: str,
     draft: SignedRecord | None,
     *,
@@ -77,7 +77,7 @@ def keep_to_successor(
     if draft is None or before is None or is_by_ballot(draft):
         return False
     path = home.signed_successors
-    wanted = Signed(draft.id.hex(), draft.header.member, here=drafted_now)
+    wanted = SignedDraftEntry(draft.id.hex(), draft.header.member, here=drafted_now)
     with _locked(path):
         signed = _read(path)
         kept = signed.get(before.hex(), wanted)
@@ -112,7 +112,7 @@ def keep_to_successor(
         return is_replaced
 
 
-def note_drafted(home: Home, member: str, file: CoalitionFile, out: Path) -> list[FileWarning]:
+def note_drafted(home: NodeDirectory, member: str, file: CoalitionFile, out: Path) -> list[FileWarning]:
     """Note a draft that a command has just made, and will write to `out`. Warn if it replaces another one.
 
     Raises:
@@ -128,7 +128,7 @@ def note_drafted(home: Home, member: str, file: CoalitionFile, out: Path) -> lis
     return [warning(str(out), "draft_replaced", message, hint)]
 
 
-def note_sent(home: Home, draft: SignedRecord) -> None:
+def note_sent(home: NodeDirectory, draft: SignedRecord) -> None:
     """Note that the signature under a draft leaves through the node, before it does.
 
     Raises:
@@ -142,7 +142,7 @@ def note_sent(home: Home, draft: SignedRecord) -> None:
             _write(path, signed | sent)
 
 
-def unsent_signature(home: Home, member: str, named: Path | str) -> tuple[str, list[Path]]:
+def unsent_signature(home: NodeDirectory, member: str, named: Path | str) -> tuple[str, list[Path]]:
     """The id of a draft that was signed here, and the files that are known to have the signature.
 
     Args:
@@ -173,7 +173,7 @@ def unsent_signature(home: Home, member: str, named: Path | str) -> tuple[str, l
     return kept.draft, [path for path in dict.fromkeys(files) if _newest_in(path) == kept.draft]
 
 
-def take_back(home: Home, draft: str, files: Iterable[Path]) -> None:
+def take_back(home: NodeDirectory, draft: str, files: Iterable[Path]) -> None:
     """Delete the signed files of a draft, and then its note.
 
     Raises:
@@ -201,20 +201,20 @@ def _newest_in(path: Path) -> str:
     return ""
 
 
-def _read(path: Path) -> dict[str, Signed]:
+def _read(path: Path) -> dict[str, SignedDraftEntry]:
     if not path.exists():
         return {}
     try:
-        return msgspec.json.decode(read_file(path, SIGNED_BYTES_MAX)[0], type=dict[str, Signed])
+        return msgspec.json.decode(read_file(path, SIGNED_BYTES_MAX)[0], type=dict[str, SignedDraftEntry])
     except msgspec.MsgspecError as exc:
         raise ConfigError(f"{path} is not a valid list of signed epochs: {exc}") from exc
 
 
-def _write(path: Path, signed: dict[str, Signed]) -> None:
+def _write(path: Path, signed: dict[str, SignedDraftEntry]) -> None:
     write_file(path, msgspec.json.format(msgspec.json.encode(signed), indent=2))
 
 
-def _require_no_rival_proposal(home: Home, member: str, before: bytes) -> None:
+def _require_no_rival_proposal(home: NodeDirectory, member: str, before: bytes) -> None:
     """Refuse a draft if another member has proposed a successor of the same epoch, because it may sign no other."""
     for path in sorted(home.proposals.glob("*.toml")):
         draft = None

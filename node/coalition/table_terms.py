@@ -12,16 +12,16 @@ from typing import Any, Final, cast, get_args
 
 from msgspec.structs import replace
 
-from comity.attestation.policy.classification_lint import Doubt
+from comity.attestation.policy.classification_lint import ClassificationWarning
 from comity.attestation.policy.releases import class_within
 from comity.node.coalition.policy_file_keys import KeyEntry, MeasureEntry, TableEntry
 from comity.node.messages.escaping import named
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.pooling.records import ANSWERS, POOLED
-from comity.protocol.pooling.terms import CUTOFFS_MAX, EDGES_MAX, Column, ColumnType, Terms
+from comity.protocol.pooling.terms import CUTOFFS_MAX, EDGES_MAX, Column, ColumnType, TableTerms
 from comity.protocol.serialization.identifiers import pattern_within
-from comity.protocol.serialization.toml_document import Key, TomlDocument, nearest
+from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, nearest
 
 ENTRIES: Final = (AssetRule(f"*/{ANSWERS}/**", "answers"), AssetRule(f"*/{POOLED}/**", "pooled"))
 _TYPES: Final = get_args(ColumnType)
@@ -35,7 +35,7 @@ _TYPE_OF: Final[dict[type, str]] = {
 _EDGE: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{1,18})?")
 
 
-def entries_for(tables: Sequence[Terms], written: Sequence[AssetRule]) -> tuple[AssetRule, ...]:
+def entries_for(tables: Sequence[TableTerms], written: Sequence[AssetRule]) -> tuple[AssetRule, ...]:
     """The entries for answers and pooled results that a policy with some tables still needs."""
     lacking = (
         entry for entry in ENTRIES if not any(pattern_within(entry.pattern, own.pattern) for own in written)
@@ -43,7 +43,7 @@ def entries_for(tables: Sequence[Terms], written: Sequence[AssetRule]) -> tuple[
     return tuple(lacking) if tables else ()
 
 
-def read_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[Terms, ...]:
+def read_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[TableTerms, ...]:
     """Raises: ConfigError: naming the line and the key."""
     names = [entry.name for entry in entries]
     for place, name in enumerate(names):
@@ -55,7 +55,7 @@ def read_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[
     return tuple(_terms(document, ("tables", place), entry) for place, entry in enumerate(entries))
 
 
-def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
+def _terms(document: TomlDocument, key: KeyPath, entry: TableEntry) -> TableTerms:
     columns, spelled = dict[str, Column](), dict[str, str]()
     for role, name in (*product(["keys"], entry.keys), *product(["measures"], entry.measures)):
         try:
@@ -81,7 +81,7 @@ def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
             f"a table must have 1 to {COLUMNS_MAX} keys and measures in total (columns to group by and to"
             ' aggregate), for example: keys = { ward = "text" }',
         )
-    return Terms(
+    return TableTerms(
         name=entry.name,
         columns=tuple(columns.values()),
         person=entry.person,
@@ -214,16 +214,20 @@ def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, .
 
 def table_doubts(
     policy: Policy, policies: Iterable[Policy], members: Sequence[str], classes: Sequence[str]
-) -> Iterator[Doubt]:
+) -> Iterator[ClassificationWarning]:
     """Terms under which no answer would arrive. `members` and `classes` of authority are empty if they are unknown."""
     released = [[release.data_class for release in other.releases] for other in policies if other.releases]
     for place, terms in enumerate(policy.tables):
         key, approval = ("tables", place), terms.approval
         for name in (name for name in terms.askers if members and name not in members):
-            yield Doubt((*key, "askers"), "unknown_member", f"{name} is not a member", nearest(name, members))
+            yield ClassificationWarning(
+                (*key, "askers"), "unknown_member", f"{name} is not a member", nearest(name, members)
+            )
         if approval and classes and approval not in classes:
             message = f"unknown authority class {approval}"
-            yield Doubt((*key, "approval"), "name_unpublished", message, nearest(approval, classes))
+            yield ClassificationWarning(
+                (*key, "approval"), "name_unpublished", message, nearest(approval, classes)
+            )
         answers = f"*/{ANSWERS}/{terms.name}/*"
         entry = next((entry for entry in policy.assets if pattern_within(answers, entry.pattern)), None)
         if entry is None:
@@ -234,10 +238,10 @@ def table_doubts(
                 f"a policy has [[releases]] entries that don't cover query responses for table {terms.name},"
                 " so sites can't send any responses"
             )
-            yield Doubt((*key, "name"), "answers_unreleased", message, hint)
+            yield ClassificationWarning((*key, "name"), "answers_unreleased", message, hint)
 
 
-def terms_in_words(terms: Terms) -> list[str]:
+def terms_in_words(terms: TableTerms) -> list[str]:
     """All of the terms, in a line for each subject, so that a change shows as changed lines."""
     lines = [
         f"Column {named(terms.person)} identifies an individual."

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from comity.node.coalition.protections import Comparison
+from comity.node.coalition.protections import PolicyComparison
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.serialization.name_escaping import AssetName, assets_as_written, parts_of
 
@@ -15,7 +15,7 @@ _LETTERS_MIN: Final = 5
 """Shorter names are often one letter apart, such as `cars` and `cats`."""
 
 
-class NearNames:
+class AssetTypoDetector:
     """The parts of a policy's patterns, indexed so that a step with thousands of outputs stays quick."""
 
     def __init__(self, policy: Policy) -> None:
@@ -38,7 +38,7 @@ class NearNames:
                 continue
             if own is not None and typed in parts_of(own.pattern):
                 continue
-            if missed := Comparison(self._policy, self._policy).lost_by_name(meant, asset):
+            if missed := PolicyComparison(self._policy, self._policy).lost_by_name(meant, asset):
                 yield (
                     f"{AssetName.of_id(asset).written_path} almost matches the stricter policy entry"
                     f" {assets_as_written(entry.pattern)}, under which Comity would {'; '.join(missed)}. If"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from comity.node.client.column_schemas import describe_values
 from comity.node.client.problems import first_of
 from comity.node.coalition.personal_column_names import personal_columns
-from comity.node.coalition.policy_dbt_comparison import Entries
+from comity.node.coalition.policy_dbt_comparison import PolicyEntryIndex
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.node.sql_tracing.dbt_manifest import DbtTable
 from comity.protocol.bodies.governance import AssetRule, Policy
@@ -21,7 +21,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_responses import LeftOpen
+    from comity.node.client.governance_responses import ClassificationGap
 
 
 def _key(name: str) -> bytes:
@@ -44,7 +44,7 @@ def names_classed(rules: Iterable[AssetRule]) -> dict[bytes, str]:
 
 def unclassed_columns(
     classed: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
-) -> Iterator[LeftOpen]:
+) -> Iterator[ClassificationGap]:
     """Name those of some unclassed columns that look personal, or whose name another entry classes.
 
     Args:
@@ -66,7 +66,7 @@ def unclassed_columns(
         }
 
 
-def classes_end(asset: str, source: str) -> LeftOpen:
+def classes_end(asset: str, source: str) -> ClassificationGap:
     """Say that an asset without an entry does not pass the classes of its columns on."""
     message = (
         f"no policy pattern matches this asset, so column classes inherited from {source} may not propagate"
@@ -75,7 +75,7 @@ def classes_end(asset: str, source: str) -> LeftOpen:
     return {"asset": asset, "columns": [], "message": message}
 
 
-def in_policy(policy: Policy) -> Iterator[LeftOpen]:
+def in_policy(policy: Policy) -> Iterator[ClassificationGap]:
     """The entries that lower a class, and the gap that a policy without a last pattern for all assets has."""
     classed = names_classed(policy.entries())
     for rule in policy.assets:
@@ -96,13 +96,13 @@ def in_policy(policy: Policy) -> Iterator[LeftOpen]:
         yield {"asset": "*/**", "columns": [], "message": text}
 
 
-def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> Iterator[LeftOpen]:
+def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> Iterator[ClassificationGap]:
     """Follow the classes through a dbt project, and name the models and columns at which they may be lost.
 
     Raises:
         ConfigError: models are made from each other, or `meta.comity` of a column does not name a class.
     """
-    entries, by_id = Entries(policy.entries(), member), {table.id: table for table in tables}
+    entries, by_id = PolicyEntryIndex(policy.entries(), member), {table.id: table for table in tables}
     try:
         order = list(TopologicalSorter({table.id: table.parents for table in tables}).static_order())
     except CycleError as exc:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from comity.attestation.policy.nesting_guard import LintProblem
-from comity.protocol.serialization.toml_document import Key, TomlDocument
+from comity.protocol.serialization.toml_document import KeyPath, TomlDocument
 
 FileWarning = dict[str, Any]
 """A warning in the form of `comity policy lint`: file, line, column, code, message and hint."""
@@ -23,7 +23,7 @@ def warnings_among(file: str, problems: Iterable[LintProblem]) -> list[FileWarni
     return [warning(file, w.code, w.message, w.hint, w.line, w.column) for w in warnings]
 
 
-def warning_at(document: TomlDocument, key: Key, code: str, message: str, hint: str) -> FileWarning:
+def warning_at(document: TomlDocument, key: KeyPath, code: str, message: str, hint: str) -> FileWarning:
     """A warning about one key of a file."""
     return warning(
         document.source, code, f"{document.written(key)}: {message}", hint, document.line_of(key) or 1, 1

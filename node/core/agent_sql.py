@@ -10,20 +10,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, Statement
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, SqlStatement
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import AskStatementFrame, StatementFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import StatementFrame, StatementRequestFrame, decode_answer, encode_frame
 
 
-async def statement_shown(service: Service, intent: bytes) -> Any:
+async def statement_shown(service: CoalitionService, intent: bytes) -> Any:
     """The field `statement` for the view of an intent; empty if there is none."""
     sql = await _statement_of(service, intent)
     return {"statement": {"salt": sql.salt.hex(), "text": sql.text}} if sql is not None else {}
 
 
-async def _statement_of(service: Service, intent: bytes) -> Statement | None:
+async def _statement_of(service: CoalitionService, intent: bytes) -> SqlStatement | None:
     """The statement that has the digest of an intent's code. None if there is none, or if its node does not give it."""
     core = service.core
     asked = await service.call(lambda: core.holdings.get(intent, Intent))
@@ -36,7 +36,9 @@ async def _statement_of(service: Service, intent: bytes) -> Statement | None:
         request = await service.call(requests.with_statement, digest)
         return request.statement if request is not None else None
     try:
-        frame = decode_answer(await service.answer_of(asked.member, encode_frame(AskStatementFrame(intent))))
+        frame = decode_answer(
+            await service.answer_of(asked.member, encode_frame(StatementRequestFrame(intent)))
+        )
     except DecodeError:
         return None
     return (

@@ -11,7 +11,7 @@ from typing import Final
 
 import structlog
 
-from comity.attestation.state_machines.record_set import Admission, Holdings
+from comity.attestation.state_machines.record_set import AdmissionResult, RecordSet
 from comity.protocol.errors import StoreError
 from comity.protocol.limits import FRAME_BYTES_MAX
 from comity.protocol.serialization.envelope import SignedRecord, decode_record, id_of
@@ -75,7 +75,7 @@ def next_portion(
     return portion, position
 
 
-def admit_unharmed(holdings: Holdings, offered: list[SignedRecord], source: str) -> Admission:
+def admit_unharmed(holdings: RecordSet, offered: list[SignedRecord], source: str) -> AdmissionResult:
     """Admit records. If a record makes the machines fail, it is logged, and the others are still admitted."""
     try:
         return holdings.admit(offered, source)
@@ -84,7 +84,7 @@ def admit_unharmed(holdings: Holdings, offered: list[SignedRecord], source: str)
         raise
     except Exception:
         log.exception("record_unbearable")
-    parts: list[Admission] = []
+    parts: list[AdmissionResult] = []
     for record in offered:
         try:
             parts.append(holdings.admit([record], source))
@@ -95,7 +95,7 @@ def admit_unharmed(holdings: Holdings, offered: list[SignedRecord], source: str)
     # Records that the first try admitted are held already, and have to be stored, too.
     held = (verified for record in offered if (verified := holdings.peek(record.id)) is not None)
     admitted = {r.id: r for r in (*held, *(a for part in parts for a in part.admitted))}
-    return Admission(
+    return AdmissionResult(
         tuple(admitted.values()),
         tuple(r for part in parts for r in part.parked),
         tuple(r for part in parts for r in part.rejected),

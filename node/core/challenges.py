@@ -13,7 +13,7 @@ from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Challenge
 from comity.protocol.decision_inputs.evidence import tpm_digest
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import AskChallengeFrame, RecordsFrame, decode_answer
+from comity.protocol.exchange.frames import ChallengeRequestFrame, RecordsFrame, decode_answer
 from comity.protocol.limits import CHALLENGE_AGE_S_MAX
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
@@ -23,7 +23,7 @@ RENEW_S: Final = CHALLENGE_AGE_S_MAX // 4
 """The age at which challenges and evidence are replaced. A waiting step asks every 20 s, and so stays fresh."""
 
 
-def challenge_for(core: CoalitionCore, request: AskChallengeFrame) -> RecordsFrame:
+def challenge_for(core: CoalitionCore, request: ChallengeRequestFrame) -> RecordsFrame:
     """A new challenge. It is not stored: it comes back with the ask that relies on it.
 
     Raises:

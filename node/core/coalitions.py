@@ -13,38 +13,40 @@ from itertools import pairwise
 from typing import Generic, Self, TypeVar
 
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy
-from comity.attestation.state_machines.record_set import SLOT_RIVALS_MAX, Admission, Holdings
+from comity.attestation.state_machines.record_set import SLOT_RIVALS_MAX, AdmissionResult, RecordSet
 from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX
-from comity.node.client.coalition_choice import HomeCoalition, Part
-from comity.node.client.problems import Refused
+from comity.node.client.coalition_choice import CoalitionMembership, MembershipStatus
+from comity.node.client.problems import RequestRefusedError
 from comity.node.clock import Clock
 from comity.node.core.batches import in_frames
-from comity.node.core.covered_assets import Reach
-from comity.node.core.identity import Identity
-from comity.node.core.outgoing import Outgoing, OutgoingOffer
-from comity.node.core.own_log import OwnLog
+from comity.node.core.covered_assets import CoalitionCoverage
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.outgoing import Outgoing, OutgoingRecords
+from comity.node.core.own_log import NodeLog
 from comity.node.core.versions_to_recheck import VersionsToRecheck
-from comity.node.store.agent_requests import AgentRequests
+from comity.node.store.agent_requests import AgentRequestStore
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import launch_subject, slot_subject
-from comity.protocol.bodies.contradictions import Slot, slot_of
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.contradictions import VersionSlot, slot_of
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.launch_tickets import TicketOfMember
+from comity.protocol.decision_inputs.launch_tickets import MemberTicket
 from comity.protocol.exchange.frames import OfferFrame, encode_frame
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def set_back(renewing: str) -> Refused:
+def set_back(renewing: str) -> RequestRefusedError:
     """The refusal of a node whose disk was set back. `renewing` is the command that ends it."""
     text = (
         "This node has stopped signing because its disk was reverted to an earlier state. Its store is"
         " missing records that it previously signed."
     )
-    return Refused("store_set_back", text, 409, f"The operator must run `{renewing}` and restart the node.")
+    return RequestRefusedError(
+        "store_set_back", text, 409, f"The operator must run `{renewing}` and restart the node."
+    )
 
 
 class BaseCore(ABC):
@@ -55,7 +57,7 @@ class BaseCore(ABC):
 
     def __init__(
         self: Self,
-        identity: Identity,
+        identity: NodeIdentity,
         store: Store,
         clock: Clock,
         engines: Mapping[bytes, Edition],
@@ -74,15 +76,15 @@ class BaseCore(ABC):
         """Reads whether the organization has left the coalition without waiting for an epoch."""
         self.outbox: list[Outgoing] = []
         self.unsettled = VersionsToRecheck()
-        self.holdings = Holdings(engines, self._load, self._load_about, self._load_slot, self._load_launches)
+        self.holdings = RecordSet(engines, self._load, self._load_about, self._load_slot, self._load_launches)
         self.holdings.holder = identity.member
         for number, record in enumerate(epochs):
             # The genesis is in force at once, because the node needs an epoch to begin with.
             commits = _stored_commits(store, record.id) if number else ()
             self.holdings.adopt(record, clock.now() if number else None, commits)
         self.coalition = self.holdings.epoch.coalition
-        self.coalitions: Coalitions[Self] = Coalitions(self)
-        self.log = OwnLog(self.identity, store, clock)
+        self.coalitions: CoreRegistry[Self] = CoreRegistry(self)
+        self.log = NodeLog(self.identity, store, clock)
 
     @abstractmethod
     def publish(
@@ -92,7 +94,7 @@ class BaseCore(ABC):
         *,
         own: bool = True,
         durable: bool = False,
-    ) -> Admission:
+    ) -> AdmissionResult:
         """Store records, and offer them to some other members, or to all."""
 
     @property
@@ -129,16 +131,16 @@ class BaseCore(ABC):
         named = members if members is not None else self.holdings.epoch.members
         if others := tuple(sorted(set(named) - {self.identity.member})):
             for portion in in_frames(record.encoded() for record in records):
-                self.outbox.append(OutgoingOffer(encode_frame(OfferFrame(records=portion)), others))
+                self.outbox.append(OutgoingRecords(encode_frame(OfferFrame(records=portion)), others))
 
     def _load(self, record_id: bytes) -> SignedRecord | None:
         records = self.store.get([record_id])
         return records[0] if records else None
 
-    def _load_slot(self, slot: Slot) -> list[SignedRecord]:
+    def _load_slot(self, slot: VersionSlot) -> list[SignedRecord]:
         return self.store.about(slot_subject(self.coalition, *slot), limit=SLOT_RIVALS_MAX)
 
-    def _load_launches(self, ticket: TicketOfMember) -> list[SignedRecord]:
+    def _load_launches(self, ticket: MemberTicket) -> list[SignedRecord]:
         return self.store.about(launch_subject(self.coalition, *ticket), limit=RUNS_PER_TICKET_MAX)
 
     def _load_about(self, subject: bytes) -> list[SignedRecord]:
@@ -155,16 +157,16 @@ def certificate_end(core: BaseCore) -> int | None:
     return held.body.not_after if held is not None else None
 
 
-class Coalitions(Generic[C]):
+class CoreRegistry(Generic[C]):
     """The cores of a node, beginning with that of its first coalition."""
 
     def __init__(self, first: C) -> None:
         self._cores = [first]
-        self.out: Sequence[Reach] = ()
+        self.out: Sequence[CoalitionCoverage] = ()
         """The coalitions of the home that the node could not open, or had to close. They have no core."""
         self.addresses: dict[bytes, dict[str, tuple[str, ...]]] = {}
         """By coalition and member: the addresses that the node knows."""
-        self.agent_requests: AgentRequests | None = None
+        self.agent_requests: AgentRequestStore | None = None
         self.held_back: dict[tuple[str, str], set[str]] = {}
         """By asset and partition: the recipients that were refused a copy or a key since the node started."""
 
@@ -219,7 +221,7 @@ class Coalitions(Generic[C]):
             (other for other, old in founded if old is not None and core.holdings.knows_epoch(old)), None
         )
 
-    def part_in(self, core: C) -> Part:
+    def part_in(self, core: C) -> MembershipStatus:
         if self.successor_of(core) is not None:
             return "succeeded"
         return (
@@ -239,8 +241,8 @@ class Coalitions(Generic[C]):
         known = {domain for core in self._cores for domain in core.holdings.domains}
         return known.union(*(coalition.domains for coalition in self.out))
 
-    def belonging(self, core: C) -> HomeCoalition:
-        return HomeCoalition(core.name, core.coalition.hex(), self.part_in(core))
+    def belonging(self, core: C) -> CoalitionMembership:
+        return CoalitionMembership(core.name, core.coalition.hex(), self.part_in(core))
 
     def holder(self, record: bytes, otherwise: C) -> C:
         """The core that holds a record."""
@@ -248,16 +250,18 @@ class Coalitions(Generic[C]):
             return otherwise
         return next((core for core in self.beside(otherwise) if core.store.holds([record])), otherwise)
 
-    def versions_in(self, slot: Slot) -> list[tuple[C, VerifiedRecord[Actuation]]]:
+    def versions_in(self, slot: VersionSlot) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
         """The records of one version, each with the core that holds it."""
         held = (
-            (core, core.holdings.get(i, Actuation))
+            (core, core.holdings.get(i, MaterializationRecord))
             for core in self._cores
             for i in sorted(core.holdings.promoted_in(slot))
         )
         return [(core, version) for core, version in held if version is not None]
 
-    def twins(self, core: C, version: VerifiedRecord[Actuation]) -> list[tuple[C, VerifiedRecord[Actuation]]]:
+    def twins(
+        self, core: C, version: VerifiedRecord[MaterializationRecord]
+    ) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
         """The records of a version of this organization in the other coalitions that it takes part in."""
         slot = slot_of(version) if self.are_several and version.member == core.identity.member else None
         versions = self.versions_in(slot) if slot is not None else []

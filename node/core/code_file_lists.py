@@ -8,18 +8,18 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from comity.node.client.step_schemas import SourcesForm
+from comity.node.client.step_schemas import SourceManifest
 from comity.node.core.coalitions import BaseCore
-from comity.node.store.state_rows import FileList, KeptSource
+from comity.node.store.state_rows import AssetSourceRow, FileListRow
 from comity.protocol.decision_inputs.code_reviews import list_digest
 
-Lists: TypeAlias = Mapping[str, Mapping[str, str] | None]
+FileListsByDigest: TypeAlias = Mapping[str, Mapping[str, str] | None]
 """The lists of a source by their digests. None stands for a list that is in the store."""
 SOURCES_KEPT_MAX: Final = 32
 """Sources that are kept for one asset. Previews name many, so those with statements go last."""
 
 
-def lists_given(given: SourcesForm) -> dict[str, Lists]:
+def lists_given(given: SourceManifest) -> dict[str, FileListsByDigest]:
     """The lists of each asset of a form whose digests were checked."""
 
     @cache
@@ -29,36 +29,38 @@ def lists_given(given: SourcesForm) -> dict[str, Lists]:
     return {name: {digest(at): given.lists[at] for at in places} for name, places in given.assets.items()}
 
 
-def keep_sources(core: BaseCore, given: SourcesForm, assets: Mapping[str, str]) -> None:
+def keep_sources(core: BaseCore, given: SourceManifest, assets: Mapping[str, str]) -> None:
     """Keep the lists of sources that are new. `assets` has the whole id for each name of the form that is wanted."""
     store, digests = core.store, given.digests(assets)
-    new = [name for name, source in digests.items() if store.find(KeptSource, assets[name], source) is None]
+    new = [
+        name for name, source in digests.items() if store.find(AssetSourceRow, assets[name], source) is None
+    ]
     if not new:
         return
     of_name = lists_given(given.only(new))
     with store.batch():
         for digest, files in {d: files for lists in of_name.values() for d, files in lists.items()}.items():
-            if store.find(FileList, digest) is None:
-                store.save(FileList(digest, msgspec.json.encode(files)))
+            if store.find(FileListRow, digest) is None:
+                store.save(FileListRow(digest, msgspec.json.encode(files)))
         for name, lists in of_name.items():
-            kept = store.every(KeptSource, assets[name])
+            kept = store.every(AssetSourceRow, assets[name])
             if len(kept) >= SOURCES_KEPT_MAX:
                 last = min(kept, key=lambda source: (bool(store.about(source.source, limit=1)), source.at))
-                store.forget(KeptSource, last.asset, last.source)
+                store.forget(AssetSourceRow, last.asset, last.source)
             named = msgspec.json.encode(list(lists)).decode()
-            store.save(KeptSource(assets[name], digests[name], core.clock.now(), named))
+            store.save(AssetSourceRow(assets[name], digests[name], core.clock.now(), named))
 
 
-def lists_kept(core: BaseCore, asset: str, source: bytes) -> Lists | None:
+def lists_kept(core: BaseCore, asset: str, source: bytes) -> FileListsByDigest | None:
     """The lists of a source of an asset; None if this node does not know them."""
-    kept = core.store.find(KeptSource, asset, source)
+    kept = core.store.find(AssetSourceRow, asset, source)
     return dict.fromkeys(msgspec.json.decode(kept.lists, type=list[str])) if kept is not None else None
 
 
-def files_in(core: BaseCore, lists: Lists, without: Iterable[str] = ()) -> dict[str, str]:
+def files_in(core: BaseCore, lists: FileListsByDigest, without: Iterable[str] = ()) -> dict[str, str]:
     """The digests of the files of a source by their paths, without those of some lists."""
     files: dict[str, str] = {}
     for digest in lists.keys() - set(without):
-        kept = core.store.find(FileList, digest) if lists[digest] is None else None
+        kept = core.store.find(FileListRow, digest) if lists[digest] is None else None
         files |= msgspec.json.decode(kept.files, type=dict[str, str]) if kept else lists[digest] or {}
     return files

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.node.store.queries import Store
-from comity.protocol.bodies.control_changes import Control, control_subject
+from comity.protocol.bodies.control_changes import ControlClaim, control_subject
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.serialization.envelope import SignedRecord
 
 
 def write_control(
-    store: Store, author: Author, now: int, claim: Control, parameters: Mapping[str, Parameter]
+    store: Store, author: SigningIdentity, now: int, claim: ControlClaim, parameters: Mapping[str, Parameter]
 ) -> SignedRecord:
     """Sign a change of control, and append it to the log. It is on disk when this returns."""
     body = Observation(salt=NO_SALT, claim=claim, parameters=dict(parameters))
@@ -30,12 +30,12 @@ def write_control(
     return record
 
 
-def controls(store: Store, claim: Control) -> list[Observation]:
+def controls(store: Store, claim: ControlClaim) -> list[Observation]:
     """The changes of control of one claim that this node has signed, the oldest first."""
     return [body for _, _, body in placed_controls(store, claim)]
 
 
-def placed_controls(store: Store, claim: Control) -> Iterator[tuple[int, int, Observation]]:
+def placed_controls(store: Store, claim: ControlClaim) -> Iterator[tuple[int, int, Observation]]:
     """As `controls`, each after its place in the store and its time."""
     after = 0
     while page := store.filed(control_subject(claim), after):

@@ -17,46 +17,46 @@ from typing import Any, Final
 
 import structlog
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.state_machines.accuser import accuse
 from comity.attestation.state_machines.acknowledger import acknowledge
 from comity.attestation.state_machines.node_certificates import certificates_in_force, is_rooted
-from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX, Admission, Holdings
+from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX, AdmissionResult, RecordSet
 from comity.attestation.state_machines.requester import (
-    AskAgain,
     Effect,
     Event,
     IntentFiled,
-    NewsArrived,
     Requester,
-    SendAsk,
-    StandingChanged,
-    StoreOwn,
+    RevoteRequested,
+    SendVoteRequest,
+    StatusChanged,
+    StoreOwnRecords,
     TimePassed,
+    UpdatesArrived,
     VoteArrived,
     VoterAbstained,
     WakeAt,
 )
 from comity.attestation.state_machines.tracked_intent import UNDECIDED, WAITING
+from comity.attestation.state_machines.voter import Effect as VoterEffect
 from comity.attestation.state_machines.voter import (
-    AskArrived,
-    Decline,
+    SendDecline,
     SendVote,
     StoreRecords,
     StoreVote,
     Voter,
+    VoteRequestArrived,
 )
-from comity.attestation.state_machines.voter import Effect as VoterEffect
-from comity.node.client.audit_mode_file import Observed
+from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.share_schemas import Share
-from comity.node.client.step_schemas import RefusalForm
+from comity.node.client.step_schemas import RefusalRequest
 from comity.node.clock import Clock
 from comity.node.core.batches import admit_unharmed
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.code_statements import file_statement, offer_statements, statements_for
 from comity.node.core.crossings import crossed_into, key_of, rows_kept_from
 from comity.node.core.heads import heads_among
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.intent_state import decode_state
 from comity.node.core.invalidation import aftermath_to_publish
 from comity.node.core.next_epoch import EpochChooser
@@ -64,9 +64,9 @@ from comity.node.core.outgoing import (
     GovernanceChanged,
     IntentChanged,
     Outgoing,
-    OutgoingAsk,
-    VouchersWanted,
-    Wake,
+    OutgoingVoteRequest,
+    ScheduledWakeup,
+    VouchersNeeded,
     news_of,
 )
 from comity.node.core.partner_listings import PartnerShares
@@ -79,20 +79,20 @@ from comity.node.store.head_names import is_for_all
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import Head, launch_subject, slot_subject
 from comity.protocol.bodies.contradictions import slot_of
-from comity.protocol.bodies.execution import Actuation, Ask, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, VoteRequest
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.record_dependencies import lineage_of
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.frames import (
-    AskKeysFrame,
-    AskVoucherFrame,
     DeclineFrame,
     KeysFrame,
+    KeysRequestFrame,
     PageFrame,
     ProblemFrame,
     RecordsFrame,
     VoteFrame,
+    VoucherRequestFrame,
     decode_answer,
 )
 from comity.protocol.limits import RELIED_MAX
@@ -135,11 +135,11 @@ class CoreCallbacks:
         can_roll_back_to: checks whether an earlier version may be restored by a rollback.
     """
 
-    read_audit_mode: Callable[[], Observed]
+    read_audit_mode: Callable[[], AuditModePatterns]
     has_left: Callable[[], bool]
-    handle_key_request: Callable[[CoalitionCore, AskKeysFrame], KeysFrame | ProblemFrame]
-    handle_voucher_request: Callable[[CoalitionCore, AskVoucherFrame], RecordsFrame | DeclineFrame]
-    can_roll_back_to: Callable[[CoalitionCore, VerifiedRecord[Actuation]], bool]
+    handle_key_request: Callable[[CoalitionCore, KeysRequestFrame], KeysFrame | ProblemFrame]
+    handle_voucher_request: Callable[[CoalitionCore, VoucherRequestFrame], RecordsFrame | DeclineFrame]
+    can_roll_back_to: Callable[[CoalitionCore, VerifiedRecord[MaterializationRecord]], bool]
 
 
 class CoalitionCore(BaseCore):
@@ -155,7 +155,7 @@ class CoalitionCore(BaseCore):
 
     def __init__(
         self,
-        identity: Identity,
+        identity: NodeIdentity,
         store: Store,
         clock: Clock,
         engines: Mapping[bytes, Edition],
@@ -179,7 +179,7 @@ class CoalitionCore(BaseCore):
         """If there are shares: the subjects of new approvals and reports. The node looks at their shared files next."""
         self.home: Path | None = None
         """The node directory, which has the workers' tokens and the things that the operator lets end."""
-        self.refusals: deque[tuple[int, RefusalForm]] = deque(maxlen=REFUSALS_MAX)
+        self.refusals: deque[tuple[int, RefusalRequest]] = deque(maxlen=REFUSALS_MAX)
         """The refusals of the bridge itself since this node started, each with its time."""
         self.node_versions: dict[str, str] = {}
         """The versions of Comity that other members' nodes say they run; empty for a release that does not say it."""
@@ -202,7 +202,7 @@ class CoalitionCore(BaseCore):
         load = partial(past_intent, store, self.holdings, author)
         self.requester = Requester(author, self.holdings, clock.started, load)
 
-    def read_audit_mode(self) -> Observed:
+    def read_audit_mode(self) -> AuditModePatterns:
         """Return the assets that are currently in audit mode."""
         return self.callbacks.read_audit_mode()
 
@@ -315,20 +315,20 @@ class CoalitionCore(BaseCore):
             self.publish(owed)
         self.choosing.go_on(self.voter, self.take_epoch)
         if self.unsettled and self.holdings.governance() is not None:
-            self.outbox.append(Wake(self.clock.seconds()))
+            self.outbox.append(ScheduledWakeup(self.clock.seconds()))
 
     # Peers
 
-    def vote_for_self(self, asked: OutgoingAsk) -> None:
+    def vote_for_self(self, asked: OutgoingVoteRequest) -> None:
         """Judge an ask of this node. Its organization votes like any other member, but without the network."""
         with self.store.batch():
-            answer = self.judge(AskArrived(asked.ask, asked.attached))
+            answer = self.judge(VoteRequestArrived(asked.ask, asked.attached))
             if isinstance(answer, SignedRecord):
                 self.request(VoteArrived(asked.ask.id, answer))
             elif isinstance(answer, DeclineFrame):
                 self.request(VoterAbstained(self.identity.member, asked.ask.id, answer.code, answer.missing))
 
-    def judge(self, event: AskArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
+    def judge(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
         """Judge an ask. The vote and the records that it rests on are stored before the vote is returned."""
         if self.is_set_back:
             return DeclineFrame(code="store_set_back")
@@ -355,7 +355,7 @@ class CoalitionCore(BaseCore):
                     self._note_vote(vote)
                 case SendVote(_, vote):
                     answer = vote
-                case Decline():
+                case SendDecline():
                     answer = DeclineFrame(
                         code=effect.code, detail=effect.detail[:200], missing=effect.missing
                     )
@@ -411,7 +411,7 @@ class CoalitionCore(BaseCore):
         """Let the requester look at deferred intents again, if records were admitted since the last time."""
         if self._untold:
             self._untold = False
-            self.request(NewsArrived())
+            self.request(UpdatesArrived())
 
     # Records
 
@@ -444,12 +444,12 @@ class CoalitionCore(BaseCore):
 
     def _epoch_began(self) -> None:
         self.outbox.append(GovernanceChanged())
-        self.request(NewsArrived())
+        self.request(UpdatesArrived())
 
     def _wake_for_epoch(self) -> None:
         begins = self.holdings.begins_next
         if begins is not None:
-            self.outbox.append(Wake(float(begins)))
+            self.outbox.append(ScheduledWakeup(float(begins)))
 
     def _begin_epochs(self) -> None:
         """Put the epochs in force whose time has come."""
@@ -467,7 +467,7 @@ class CoalitionCore(BaseCore):
         source: str = "",
         tell: bool = True,
         durable: bool = False,
-    ) -> Admission:
+    ) -> AdmissionResult:
         """Verify and store records, raise heads, and let the requester look at deferred intents again.
 
         Args:
@@ -503,7 +503,7 @@ class CoalitionCore(BaseCore):
             self.tell_news()
         return admission
 
-    def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
+    def _admission(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
         return admit_unharmed(self.holdings, offered, source)
 
     def _held(self, records: Iterable[SignedRecord]) -> list[AnyRecord]:
@@ -517,7 +517,7 @@ class CoalitionCore(BaseCore):
         for record in records:
             file_statement(self, record)
             slot = slot_of(record)
-            if slot is not None and is_a(record, Actuation):
+            if slot is not None and is_a(record, MaterializationRecord):
                 self.store.file_under(slot_subject(self.coalition, *slot), record.id)
                 file_carried(self, record)
                 for _, crossed in crossed_into(self, record):
@@ -535,7 +535,7 @@ class CoalitionCore(BaseCore):
         *,
         own: bool = True,
         durable: bool = False,
-    ) -> Admission:
+    ) -> AdmissionResult:
         """Store records and offer them to other members at once (anti-entropy follows).
 
         Args:
@@ -556,7 +556,7 @@ class CoalitionCore(BaseCore):
             lineage_of(decode_body(intent, Intent).inputs(), self.holdings.get)
         self.request(IntentFiled(intent, offered, **how))
         if how.get("collects"):
-            self.outbox.append(VouchersWanted())
+            self.outbox.append(VouchersNeeded())
 
     def _store_for_requester(self, records: Iterable[SignedRecord]) -> bool:
         """Store the records of the requester: this node's own records in its logs, the votes of others beside them.
@@ -570,7 +570,7 @@ class CoalitionCore(BaseCore):
         for record in records:
             mine = record.header.key == self.identity.author.signer.key_id
             ask = self.holdings.peek(record.id) if record.header.kind == "ask" else None
-            if mine and is_a(ask, Ask):
+            if mine and is_a(ask, VoteRequest):
                 kept = self.store.ask_once(ask.body.intent, ask.body.t, record)
                 usable = usable and kept.id == record.id
             else:
@@ -630,7 +630,7 @@ class CoalitionCore(BaseCore):
 
     def ask_again(self, intent: bytes) -> None:
         self.require_signing()
-        self.request(AskAgain(intent))
+        self.request(RevoteRequested(intent))
 
     def tick(self) -> None:
         self._begin_epochs()
@@ -639,7 +639,7 @@ class CoalitionCore(BaseCore):
     def members_up(self, members: tuple[str, ...]) -> None:
         offer_statements(self, statements_for(self, "", RELIED_MAX, self.identity.member), members)
         offer_vouchers(self, members)
-        self.request(NewsArrived(members))
+        self.request(UpdatesArrived(members))
 
     def request(self, event: Event) -> None:
         """Run the requester, and carry out its effects. Messages go into the outbox."""
@@ -647,7 +647,7 @@ class CoalitionCore(BaseCore):
         if self.is_set_back and not (isinstance(event, IntentFiled) and event.asks):
             return
         effects = self.requester.handle(self.clock.seconds(), event)
-        if any(isinstance(effect, StoreOwn | StandingChanged) for effect in effects):
+        if any(isinstance(effect, StoreOwnRecords | StatusChanged) for effect in effects):
             # One commit for all effects, and no message leaves the outbox before it.
             with self.store.batch():
                 self._do(effects)
@@ -658,24 +658,24 @@ class CoalitionCore(BaseCore):
         usable = True
         for effect in effects:
             match effect:
-                case StoreOwn(records):
+                case StoreOwnRecords(records):
                     usable = self._store_for_requester(records)
-                case SendAsk(ask, attached, members):
+                case SendVoteRequest(ask, attached, members):
                     if usable:
-                        self.outbox.append(OutgoingAsk(ask, attached, members))
+                        self.outbox.append(OutgoingVoteRequest(ask, attached, members))
                     else:
                         # An earlier process sent another ask for this t. So this ask is not sent, and a new one
                         # follows later.
                         log.warning("asked_before", ask=ask.id.hex())
-                case StandingChanged(intent, standing):
+                case StatusChanged(intent, standing):
                     self._store_standing(intent, standing)
                     self._offer_decision(intent)
                     self.outbox.append(IntentChanged(intent))
                 case WakeAt(at):
-                    self.outbox.append(Wake(at))
+                    self.outbox.append(ScheduledWakeup(at))
 
 
-def _proofs_to_publish(holdings: Holdings, author: Author, now: int) -> list[SignedRecord]:
+def _proofs_to_publish(holdings: RecordSet, author: SigningIdentity, now: int) -> list[SignedRecord]:
     """Write proofs of the contradictions that were found since the last call, and log them.
 
     Contradictions of this node's own organization are logged without a proof.

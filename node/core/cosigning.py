@@ -17,10 +17,10 @@ from comity.attestation.logs.origins import SignedCheckpoint, cosigner, is_in, s
 from comity.attestation.logs.witness import continues, parse_request, two_histories, with_two_histories
 from comity.attestation.state_machines.node_certificates import certificates_in_force
 from comity.node.core.core import CoalitionCore
-from comity.node.store.state_rows import Cosigned
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.node.store.state_rows import CosignedCheckpointRow
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.exchange.frames import CosignedFrame, CosignFrame
+from comity.protocol.exchange.frames import CosignatureFrame, CosignFrame
 from comity.protocol.limits import NOTES_MAX
 from comity.protocol.serialization.identifiers import member_of
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -45,11 +45,11 @@ def in_force(core: CoalitionCore, node: str) -> list[NodeCertificate]:
 
 def proofs_of_two_histories(
     core: CoalitionCore,
-) -> list[tuple[VerifiedRecord[Misbehaviour], SignedCheckpoint]]:
+) -> list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]]:
     """The valid proofs about logs of this coalition, each with the first of its checkpoints."""
-    proofs = core.holdings.every(Misbehaviour)
+    proofs = core.holdings.every(MisbehaviorProof)
     known = certificates(core) if proofs else []
-    valid: list[tuple[VerifiedRecord[Misbehaviour], SignedCheckpoint]] = []
+    valid: list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]] = []
     for proof in proofs:
         shown = with_two_histories(proof.body, known)
         if shown is not None and is_in(shown.checkpoint.origin, core.coalition):
@@ -61,13 +61,13 @@ def cosigned_notes(core: CoalitionCore) -> tuple[bytes, ...]:
     """The newest notes that this node has cosigned of this coalition's logs, for another witness to compare."""
     ranked: list[tuple[int, bytes]] = []
     for node in {certificate.node for certificate in certificates(core)}:
-        rows = sorted(core.store.every(Cosigned, node), key=lambda row: -row.at)
+        rows = sorted(core.store.every(CosignedCheckpointRow, node), key=lambda row: -row.at)
         # The newest of each node comes first, so that a node with many logs crowds out no other.
         ranked += enumerate(row.note for row in rows if is_in(row.origin, core.coalition))
     return tuple(note for _, note in sorted(ranked)[:NOTES_MAX])
 
 
-def answer_cosign(core: CoalitionCore, frame: CosignFrame, peer: str) -> CosignedFrame:
+def answer_cosign(core: CoalitionCore, frame: CosignFrame, peer: str) -> CosignatureFrame:
     """Cosign a checkpoint of a peer if it continues the last one, and tell the peer which ones this node holds.
 
     Raises:
@@ -79,7 +79,9 @@ def answer_cosign(core: CoalitionCore, frame: CosignFrame, peer: str) -> Cosigne
     _accuse(core, (two_histories(held, new) for new in others if (held := _last_cosigned(core, new, known))))
     core.log.compare(notes, certificates(core, core.identity.node))
     line = _cosign(core, frame, peer, known) if frame.request else b""
-    return CosignedFrame(line, tuple(row.note for row in core.store.every(Cosigned, peer, last=LOGS_MAX)))
+    return CosignatureFrame(
+        line, tuple(row.note for row in core.store.every(CosignedCheckpointRow, peer, last=LOGS_MAX))
+    )
 
 
 def _last_cosigned(
@@ -87,7 +89,9 @@ def _last_cosigned(
 ) -> SignedCheckpoint | None:
     """The newest checkpoint of a log that this node has cosigned. A member can give its key to a second node."""
     nodes = {other.node for other in known if member_of(other.node) == member_of(new.certificate.node)}
-    rows = [row for node in nodes if (row := core.store.find(Cosigned, node, new.checkpoint.origin))]
+    rows = [
+        row for node in nodes if (row := core.store.find(CosignedCheckpointRow, node, new.checkpoint.origin))
+    ]
     return signed_checkpoint(max(rows, key=lambda row: row.size).note, known) if rows else None
 
 
@@ -97,20 +101,20 @@ def _cosign(core: CoalitionCore, frame: CosignFrame, peer: str, known: Sequence[
     if new is None or core.is_set_back:
         return b""
     held, now, signer = _last_cosigned(core, new, known), core.clock.now(), core.identity.author.signer
-    if held is None and len(core.store.every(Cosigned, peer)) >= LOGS_MAX:
+    if held is None and len(core.store.every(CosignedCheckpointRow, peer)) >= LOGS_MAX:
         return b""
     if not continues(held.checkpoint if held is not None else None, request, new.checkpoint):
         _accuse(core, [two_histories(held, new, request.proof, frame.old_root)] if held else [])
         return b""
     if held is None or held.checkpoint != new.checkpoint:
         # A witness that forgot a checkpoint in a power cut could cosign another history.
-        row = Cosigned(peer, new.checkpoint.origin, new.checkpoint.size, now, new.note.encoded())
+        row = CosignedCheckpointRow(peer, new.checkpoint.origin, new.checkpoint.size, now, new.note.encoded())
         with core.store.batch(durable=True):
             core.store.save(row)
     return str(cosign(new.note, cosigner(core.identity.node, signer.public).name, signer, now)).encode()
 
 
-def _accuse(core: CoalitionCore, misbehaviours: Iterable[Misbehaviour | None]) -> None:
+def _accuse(core: CoalitionCore, misbehaviours: Iterable[MisbehaviorProof | None]) -> None:
     """Publish one proof for each key, if readers will accept it. Logs of other coalitions are not told here."""
     proofs = list(filter(None, misbehaviours))
     proved = {signed.certificate.key for _, signed in (proofs_of_two_histories(core) if proofs else ())}

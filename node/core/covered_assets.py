@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.protocol.serialization.identifiers import pattern_matches
 
 EVERY_ASSET: Final = "*/**"
@@ -17,7 +17,7 @@ OUT: Final = "governance_missing"
 """The code of a request that needs a coalition which is out. Runs wait on it."""
 
 
-class Reach(msgspec.Struct, frozen=True):
+class CoalitionCoverage(msgspec.Struct, frozen=True):
     """One coalition of a home, as far as the other ones have to know it.
 
     Attributes:
@@ -41,9 +41,11 @@ class Reach(msgspec.Struct, frozen=True):
             return True
         return any(pattern_matches(pattern, asset) for pattern in self.patterns)
 
-    def refusal(self, subject: str = "") -> Refused:
+    def refusal(self, subject: str = "") -> RequestRefusedError:
         """The answer to a request that needs the coalition. `subject` is the asset that it has a say on."""
         decides = "may govern" if self.assets is None else "governs"
         role = f", which {decides} {subject}," if subject else ""
         message = f"The coalition {self.name}{role} is unavailable: {self.problem}"
-        return Refused(OUT, message, 503, "Run `comity node doctor` to find out how to repair it.")
+        return RequestRefusedError(
+            OUT, message, 503, "Run `comity node doctor` to find out how to repair it."
+        )

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.intent_state import IntentState, decode_state
-from comity.protocol.bodies.contradictions import Slot
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.contradictions import VersionSlot
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 from comity.protocol.decision_inputs.value_obligations import LISTS
 from comity.protocol.serialization.encoding import encode
@@ -33,7 +33,7 @@ def together(core: C, intent: bytes) -> list[tuple[C, bytes]]:
     return [(core.coalitions.holder(linked, core), linked) for linked in ids] or [(core, intent)]
 
 
-def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[Slot]]:
+def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[VersionSlot]]:
     """The versions behind each origin that an intent of this node names."""
     asked = core.holdings.get(intent, Intent)
     if asked is None or not any(group.crossings for group in asked.body.classes):
@@ -41,7 +41,7 @@ def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[Slot]]:
     return {bytes.fromhex(origin): slots for origin, slots in state_of(core, intent).crossed.items()}
 
 
-def _origins_of(core: BaseCore, version: VerifiedRecord[Actuation]) -> set[bytes]:
+def _origins_of(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> set[bytes]:
     """The origins of the crossings into a version of this organization."""
     is_own = version.member == core.identity.member
     intent = core.holdings.get(version.body.intent, Intent) if is_own else None
@@ -49,7 +49,9 @@ def _origins_of(core: BaseCore, version: VerifiedRecord[Actuation]) -> set[bytes
     return {crossing.origin for group in groups for crossing in group.crossings}
 
 
-def crossed_into(core: BaseCore, version: VerifiedRecord[Actuation]) -> Iterator[tuple[bytes, Slot]]:
+def crossed_into(
+    core: BaseCore, version: VerifiedRecord[MaterializationRecord]
+) -> Iterator[tuple[bytes, VersionSlot]]:
     """The versions of other coalitions that a version of this organization is made from, each with its origin."""
     origins = _origins_of(core, version)
     if origins:
@@ -57,7 +59,7 @@ def crossed_into(core: BaseCore, version: VerifiedRecord[Actuation]) -> Iterator
             yield from ((origin, slot) for slot in slots if origin in origins)
 
 
-def lost_origin(core: BaseCore, version: VerifiedRecord[Actuation]) -> bytes | None:
+def lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
     """The origin of an own version, if a restore or a pruning has lost the versions behind it; otherwise None.
 
     It is empty if there are several, or if the intent is gone.
@@ -70,13 +72,13 @@ def lost_origin(core: BaseCore, version: VerifiedRecord[Actuation]) -> bytes | N
     return origins.pop() if len(origins) == 1 else b""
 
 
-def rows_kept_from(core: BaseCore, version: VerifiedRecord[Actuation]) -> bytes | None:
+def rows_kept_from(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
     """The version before an own version of a table that may have kept its rows, if a list was applied to its data."""
     may_keep = version.member == core.identity.member and version.body.content.media_type.endswith(OLDER_ROWS)
     state = version.header.governance if may_keep else None
     return version.body.previous if state and any(rule.code in LISTS for rule in state.restrictions) else None
 
 
-def key_of(coalition: bytes, slot: Slot) -> bytes:
+def key_of(coalition: bytes, slot: VersionSlot) -> bytes:
     """Stands for a version of another coalition among the inputs in the store of `coalition`."""
     return sha256(encode([coalition, sha256(encode(list(slot)))]))

@@ -13,14 +13,14 @@ from typing import Final
 from comity import __version__
 from comity.node.core.batches import next_portion
 from comity.node.core.core import CoalitionCore
-from comity.node.store.rows import Cursor
+from comity.node.store.rows import FeedCursor
 from comity.protocol.exchange.frames import FeedFrame, PageFrame, encode_frame
 
 READ_BY: Final = 2
 """Raise this number when a release takes records that the one before refused. It then reads all records again."""
 
 
-def read_up_to(core: CoalitionCore, peer: str) -> Cursor | None:
+def read_up_to(core: CoalitionCore, peer: str) -> FeedCursor | None:
     """The position up to which this release has read a peer's governance records."""
     return core.store.cursor(_cursor_name(peer), core.coalition)
 
@@ -54,7 +54,7 @@ def admit_few(core: CoalitionCore, records: Sequence[bytes], position: int, sour
 def close_page(core: CoalitionCore, peer: str, page: PageFrame) -> bool:
     """Store the position up to which a peer's governance records were admitted. Returns whether there are more."""
     before = read_up_to(core, peer)
-    cursor = Cursor(page.incarnation, page.position)
+    cursor = FeedCursor(page.incarnation, page.position)
     if cursor != before:
         core.store.set_cursor(_cursor_name(peer), core.coalition, cursor)
     # A page that does not move the cursor ends the round, even if the peer claims that there are more.

@@ -17,10 +17,10 @@ import trio
 
 from comity.gossip.gossip import Gossip, GossipMessage, interval_s
 from comity.node.core.core import CoalitionCore
-from comity.node.core.outgoing import News
-from comity.node.core.service import Service
+from comity.node.core.outgoing import Announcement
+from comity.node.core.service import CoalitionService
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
+from comity.protocol.exchange.notices import GossipNotice, PartitionHead, decode_notice, encode_notice
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import member_of, sha256
@@ -44,15 +44,15 @@ PENDING_MAX: Final = 1_024
 class GossipTask:
     """Publishes and receives notices until `run` is cancelled. The service calls `tell` when it has news."""
 
-    def __init__(self, service: Service, gossip: Gossip) -> None:
+    def __init__(self, service: CoalitionService, gossip: Gossip) -> None:
         self._service = service
         self._gossip = gossip
-        self._pending = UnpublishedNews(service.core.coalition)
+        self._pending = AnnouncementQueue(service.core.coalition)
         self._more = trio.Event()
         self._waiting: dict[str, deque[bytes]] = {}
         service.on_news = self.tell
 
-    def tell(self, news: News) -> None:
+    def tell(self, news: Announcement) -> None:
         """Announce news with the next notice."""
         self._pending.add(news)
         self._more.set()
@@ -148,18 +148,18 @@ def fallback_sources(own: str, about: bytes, connected: Iterable[str], turn: int
     return (ranked[begin:] + ranked[:begin])[:OTHERS_MAX]
 
 
-class UnpublishedNews:
+class AnnouncementQueue:
     """The news that this node has not published in a notice yet."""
 
     def __init__(self, coalition: bytes) -> None:
         self._coalition = coalition
         self._records: dict[bytes, None] = {}
-        self._heads: dict[tuple[str, str], SlotHead] = {}
+        self._heads: dict[tuple[str, str], PartitionHead] = {}
 
     def __bool__(self) -> bool:
         return bool(self._records or self._heads)
 
-    def add(self, news: News) -> None:
+    def add(self, news: Announcement) -> None:
         """Add news. Only the newest head of each slot is kept."""
         self._records.update(dict.fromkeys(news.records))
         for head in news.heads:
@@ -175,7 +175,7 @@ class UnpublishedNews:
         heads = tuple(self._heads.values())[:NOTICE_HEADS_MAX]
         for record in records:
             del self._records[record]
-        while len(data := encode_notice(Notice(self._coalition, records, heads))) > NOTICE_BYTES_MAX:
+        while len(data := encode_notice(GossipNotice(self._coalition, records, heads))) > NOTICE_BYTES_MAX:
             heads = heads[: len(heads) // 2]
         for head in heads:
             del self._heads[head.asset, head.partition]
@@ -205,7 +205,9 @@ def lacking(core: CoalitionCore, member: str, payload: bytes) -> PendingPulls:
     return PendingPulls(records, tuple(_heads_wanted(core, member, notice.heads)))
 
 
-def _heads_wanted(core: CoalitionCore, member: str, heads: Iterable[SlotHead]) -> Iterable[tuple[str, str]]:
+def _heads_wanted(
+    core: CoalitionCore, member: str, heads: Iterable[PartitionHead]
+) -> Iterable[tuple[str, str]]:
     for head in heads:
         if core.holdings.epoch.writer_of(head.asset) != member:
             continue

@@ -18,12 +18,18 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from comity.attestation.state_machines.invalidation import standing_version
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.releases import back_to_copy
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.store.head_names import PREVIEWS, filed_as, names_raised
 from comity.node.store.rows import Head
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, LaunchTicket, Permit
+from comity.protocol.bodies.execution import (
+    Intent,
+    LaunchTicket,
+    MaterializationRecord,
+    PartitionGroup,
+    Permit,
+)
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -33,7 +39,7 @@ Partitions: TypeAlias = str | Collection[str] | None
 """One partition, several, or all."""
 
 
-def heads_among(holdings: Holdings, coalition: bytes, arrived: Iterable[AnyRecord]) -> Iterator[Head]:
+def heads_among(holdings: RecordSet, coalition: bytes, arrived: Iterable[AnyRecord]) -> Iterator[Head]:
     """The heads that records raise as they arrive.
 
     If the permit or the intent of an actuation is not held, the actuation becomes a head when they arrive.
@@ -101,7 +107,7 @@ def readable_head(core: BaseCore, head: Head) -> Head | None:
     """The version of a slot that this organization can read. None if a partner has approved no version for it yet."""
     holdings, member = core.holdings, core.identity.member
     is_copy = holdings.epoch.writer_of(head.asset) != member
-    version = holdings.get(head.actuation, Actuation) if is_copy else None
+    version = holdings.get(head.actuation, MaterializationRecord) if is_copy else None
     if version is None:
         return head
     copied = back_to_copy(holdings, version, member)[-1:]
@@ -120,9 +126,9 @@ def own_heads(core: BaseCore, asset: str, partitions: Partitions, realm: str) ->
     ]
 
 
-def _has_preview_ended(holdings: Holdings, version: bytes) -> bool:
+def _has_preview_ended(holdings: RecordSet, version: bytes) -> bool:
     """Whether the preview that made a version has ended. Its credential is revoked then, and its data are deleted."""
-    actuation = holdings.get(version, Actuation)
+    actuation = holdings.get(version, MaterializationRecord)
     intent = holdings.get(actuation.body.intent, Intent) if actuation is not None else None
     if intent is None:
         return False
@@ -138,30 +144,32 @@ def replaced(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> 
     return {head.partition: head.actuation for head in own_heads(core, asset, partitions, of)}
 
 
-def standing(holdings: Holdings, head: Head) -> Head | None:
+def standing(holdings: RecordSet, head: Head) -> Head | None:
     """The version that counts in a slot, if `head` is the newest version made; None if no version counts."""
     version = standing_version(holdings, head.actuation)
     if version == head.actuation:
         return head
-    actuation = holdings.get(version, Actuation)
+    actuation = holdings.get(version, MaterializationRecord)
     if actuation is None:
         return None
     return Head(head.coalition, head.asset, head.partition, actuation.body.generation, actuation.id)
 
 
-def _actuations_of(holdings: Holdings, record: AnyRecord) -> list[VerifiedRecord[Actuation]]:
+def _actuations_of(holdings: RecordSet, record: AnyRecord) -> list[VerifiedRecord[MaterializationRecord]]:
     """The actuations that a new record may make heads: the record itself, those under a permit, those of an intent."""
-    if is_a(record, Actuation):
+    if is_a(record, MaterializationRecord):
         return [record]
     if is_a(record, Permit):
-        return only(Actuation, holdings.about(record.id))
+        return only(MaterializationRecord, holdings.about(record.id))
     if is_a(record, Intent):
         permits = only(Permit, holdings.about(record.id))
         return [version for permit in permits for version in _actuations_of(holdings, permit)]
     return []
 
 
-def _may_be_head(holdings: Holdings, coalition: bytes, record: VerifiedRecord[Actuation]) -> bool:
+def _may_be_head(
+    holdings: RecordSet, coalition: bytes, record: VerifiedRecord[MaterializationRecord]
+) -> bool:
     """Whether an actuation may be a head: its writer promoted it, under its own permit in an epoch of this coalition.
 
     The permit's intent must be the writer's, and name the slot. The votes are checked when the lineage is used.
@@ -183,7 +191,7 @@ def _may_be_head(holdings: Holdings, coalition: bytes, record: VerifiedRecord[Ac
     )
 
 
-def _asks_for(group: ItemClass, body: Actuation) -> bool:
+def _asks_for(group: PartitionGroup, body: MaterializationRecord) -> bool:
     """Whether a class of an intent has the slot of an actuation."""
     if group.asset != body.asset:
         return False
@@ -206,7 +214,7 @@ def is_overtaken(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     )
 
 
-def _has_expired(holdings: Holdings, intent: VerifiedRecord[Intent], now: int) -> bool:
+def _has_expired(holdings: RecordSet, intent: VerifiedRecord[Intent], now: int) -> bool:
     """Whether the credential or the launch ticket of an intent has expired."""
     under = (holdings.get(named) for named in (intent.body.credential, *intent.header.subject))
     return any(
@@ -219,7 +227,7 @@ def _has_expired(holdings: Holdings, intent: VerifiedRecord[Intent], now: int) -
 def has_newer_inputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether an input that an intent names has a newer version, which the work would read instead."""
     for read in intent.body.inputs():
-        version = core.holdings.get(read, Actuation)
+        version = core.holdings.get(read, MaterializationRecord)
         if version is None:
             continue
         newest = standing_heads(core, version.body.asset, version.body.partition, intent.header.realm)

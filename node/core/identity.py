@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import Signer
 from comity.protocol.bodies.governance import PublicKey
 
@@ -22,7 +22,7 @@ class _GuardedKey:
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class NodeIdentity:
     """The names and keys of this node in one coalition.
 
     Attributes:
@@ -34,14 +34,14 @@ class Identity:
 
     member: str
     node: str
-    author: Author
+    author: SigningIdentity
     automation: bytes | None = None
     earlier: tuple[Signer, ...] = ()
 
-    def certified_by(self, certificate: bytes) -> Identity:
+    def certified_by(self, certificate: bytes) -> NodeIdentity:
         return replace(self, author=replace(self.author, authority=certificate))
 
-    def guarded(self, check: Callable[[], None]) -> Identity:
+    def guarded(self, check: Callable[[], None]) -> NodeIdentity:
         """The same identity, whose keys call `check` before each signature."""
         own, *earlier = (_GuardedKey(key, check) for key in (self.author.signer, *self.earlier))
         return replace(self, author=replace(self.author, signer=own), earlier=tuple(earlier))

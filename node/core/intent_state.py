@@ -12,8 +12,8 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client.column_schemas import ColumnCopy
-from comity.node.client.step_schemas import WayTried
-from comity.protocol.bodies.contradictions import Slot
+from comity.node.client.step_schemas import ExecutionModePrediction
+from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 TERMS_KEPT_MAX: Final = 16
@@ -36,11 +36,11 @@ class IntentState:
     """
 
     ticket: bytes = b""
-    ways: list[WayTried] = field(default_factory=list[WayTried])
+    ways: list[ExecutionModePrediction] = field(default_factory=list[ExecutionModePrediction])
     together: bool = False
     declined: dict[str, str] = field(default_factory=dict[str, str])
     together_with: list[str] = field(default_factory=list[str])
-    crossed: dict[str, list[Slot]] = field(default_factory=dict[str, list[Slot]])
+    crossed: dict[str, list[VersionSlot]] = field(default_factory=dict[str, list[VersionSlot]])
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     later_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
 

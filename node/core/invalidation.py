@@ -16,7 +16,7 @@ from comity.attestation.evaluation.adverse import OUT_OF_DATE, says_out_of_date
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
 from comity.attestation.state_machines.invalidation import (
     FAILED,
-    Soundness,
+    VersionValidity,
     mark,
     marked_for_inputs,
     out_of_date,
@@ -28,7 +28,7 @@ from comity.node.core.coalitions import BaseCore
 from comity.node.core.crossings import crossed_into, key_of, lost_origin, rows_kept_from
 from comity.node.core.heads import standing_heads
 from comity.protocol.bodies.contradictions import slot_of
-from comity.protocol.bodies.execution import Actuation, Observation, Verification
+from comity.protocol.bodies.execution import MaterializationRecord, Observation, Verification
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.envelope import SignedRecord
@@ -40,7 +40,7 @@ ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
 
 
 def aftermath_to_publish(
-    core: BaseCore, may_roll_back_to: Callable[[VerifiedRecord[Actuation]], bool]
+    core: BaseCore, may_roll_back_to: Callable[[VerifiedRecord[MaterializationRecord]], bool]
 ) -> list[SignedRecord]:
     """Write the records that take back or mark the next few unsettled versions, and log them.
 
@@ -79,14 +79,16 @@ def aftermath_to_publish(
     return records
 
 
-def _origins(core: BaseCore, version: VerifiedRecord[Actuation]) -> Iterator[tuple[Soundness, bytes]]:
+def _origins(
+    core: BaseCore, version: VerifiedRecord[MaterializationRecord]
+) -> Iterator[tuple[VersionValidity, bytes]]:
     """The origins of the versions of other coalitions that a version is made from, each with its state there.
 
     A table that may have kept its earlier rows is also made from its version before, if that is out of date.
     """
     now, others = core.clock.now(), core.coalitions.beside(core)
     if (before := rows_kept_from(core, version)) is not None and out_of_date(core.holdings, before, now):
-        yield Soundness.OUT_OF_DATE, before
+        yield VersionValidity.OUT_OF_DATE, before
     for origin, slot in crossed_into(core, version):
         yield from (
             (soundness(c.holdings, i, now), origin) for c in others for i in c.holdings.promoted_in(slot)
@@ -97,13 +99,13 @@ def _origins(core: BaseCore, version: VerifiedRecord[Actuation]) -> Iterator[tup
             yield marked_for_inputs(other.holdings, twin, now), lost
 
 
-def _knows_origins(core: BaseCore, version: VerifiedRecord[Actuation]) -> bool:
+def _knows_origins(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
     """Whether the node can look at all versions that have crossed into a version. Their coalition may be out."""
     held = (core.coalitions.versions_in(slot) for _, slot in crossed_into(core, version))
     return lost_origin(core, version) is None and all(held)
 
 
-def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
+def pass_on(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Have the other coalitions look at what was made from a version. If it failed here, say so of its twins."""
     slot, now = slot_of(version), core.clock.now()
     if slot is None or not core.coalitions.are_several or not core.holdings.adverse_about({version.id}):
@@ -126,7 +128,7 @@ def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
             other.publish([report_out_of_date(other, twin)])
 
 
-def report_out_of_date(core: BaseCore, version: VerifiedRecord[Actuation]) -> SignedRecord:
+def report_out_of_date(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> SignedRecord:
     """Sign that a withdrawal has reached a version. The number tells it from a report that was just taken back."""
     number = len(core.holdings.adverse_about({version.id}))
     return _sign_failed_verification(
@@ -135,7 +137,7 @@ def report_out_of_date(core: BaseCore, version: VerifiedRecord[Actuation]) -> Si
 
 
 def _sign_failed_verification(
-    core: BaseCore, version: VerifiedRecord[Actuation], check: Cause
+    core: BaseCore, version: VerifiedRecord[MaterializationRecord], check: Cause
 ) -> SignedRecord:
     body, realm = Verification(salt=NO_SALT, checks=(check,)), version.header.realm
     return core.identity.author.write(
@@ -144,7 +146,7 @@ def _sign_failed_verification(
 
 
 def checks_of(
-    core: BaseCore, version: VerifiedRecord[Actuation]
+    core: BaseCore, version: VerifiedRecord[MaterializationRecord]
 ) -> dict[str, list[VerifiedRecord[Observation]]]:
     """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
     by_check: dict[str, list[VerifiedRecord[Observation]]] = {}
@@ -155,7 +157,7 @@ def checks_of(
     return by_check
 
 
-def _pass_on_checks(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
+def _pass_on_checks(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Record a failed check for the twins that lack it. After a restore, only a partner may have sent it back."""
     for other, twin in core.coalitions.twins(core, version):
         there = checks_of(other, twin)
@@ -175,6 +177,6 @@ def _not_withdrawn(core: BaseCore, reports: list[VerifiedRecord[B]]) -> list[Ver
     return [r for r in reports if all(record.header.kind != "revocation" for record in against({r.id}))]
 
 
-def _has_failed(core: BaseCore, version: VerifiedRecord[Actuation]) -> bool:
+def _has_failed(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
     objection = version_findings(core.holdings, version, core.clock.now())
     return objection is not None and FAILED in objection.codes

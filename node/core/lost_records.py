@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any, Final
 
 from comity.node.core.core import CoalitionCore
-from comity.node.store.state_rows import Loss, Regained
-from comity.protocol.exchange.frames import Lost
+from comity.node.store.state_rows import RecordLossRow, RecoveryProgressRow
+from comity.protocol.exchange.frames import HistoryCursor
 from comity.protocol.limits import MEMBERS_MAX, RELIED_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
@@ -36,7 +36,7 @@ _KINDS: Final = tuple(kind.name for kind in KINDS.values() if kind.log == "execu
 def lost_since(core: CoalitionCore) -> int:
     """The time since which this store may lack records of its node. Call this before the node writes any."""
     store, coalition = core.store, core.coalition
-    known = store.find(Loss, coalition)
+    known = store.find(RecordLossRow, coalition)
     if known is None or known.incarnation != store.incarnation:
         # An earlier release did not note the incarnation, and may have written records since the store was copied.
         before = (store.copied, b"") if known is None and store.copied else None
@@ -46,23 +46,23 @@ def lost_since(core: CoalitionCore) -> int:
         founded = next(iter(core.holdings.epochs.values())).body.started
         begun = founded if store.copied else core.clock.now()
         at = max((record.header.at for record in newest), default=begun)
-        known = Loss(coalition, store.incarnation, max(0, at - MARGIN_S))
+        known = RecordLossRow(coalition, store.incarnation, max(0, at - MARGIN_S))
         store.save(known)
     return known.since
 
 
-def lost_to_ask_for(core: CoalitionCore, peer: str) -> Lost | None:
+def lost_to_ask_for(core: CoalitionCore, peer: str) -> HistoryCursor | None:
     """The next records to ask a peer for; None if it has sent all that it holds, or runs a release that sends none."""
     # After a disk was set back, the records belong in the log of the next key.
     if not core.node_versions.get(peer) or core.is_set_back:
         return None
     own, since = core.store.incarnation, lost_since(core)
-    regained = core.store.find(Regained, core.coalition, peer)
+    regained = core.store.find(RecoveryProgressRow, core.coalition, peer)
     if regained is None or regained.incarnation != own:
-        return Lost(since=since, at=core.clock.now() + MARGIN_S)
+        return HistoryCursor(since=since, at=core.clock.now() + MARGIN_S)
     if not regained.at:
         return None
-    return Lost(since=since, at=regained.at, before=regained.record or None)
+    return HistoryCursor(since=since, at=regained.at, before=regained.record or None)
 
 
 def lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
@@ -73,17 +73,17 @@ def lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, 
     return tuple(sorted(named - core.store.holds(named)))[:LOST_RECORDS_MAX]
 
 
-def note_regained(core: CoalitionCore, peer: str, lost: Lost, records: Iterable[bytes]) -> None:
+def note_regained(core: CoalitionCore, peer: str, lost: HistoryCursor, records: Iterable[bytes]) -> None:
     """Note how far a peer has sent the records that were asked for."""
     headers = [(record.header, record.id) for record in map(decode_record, records)]
     own = [(header.at, i) for header, i in headers if header.member == core.identity.member]
     # Without own records, the next answer is about an earlier time. So a peer cannot send the same ones without end.
     earlier = (lost.at - WINDOW_S if lost.at - WINDOW_S > lost.since else 0, b"")
     at, last = min((place for place in own if place < (lost.at, lost.before or b"")), default=earlier)
-    core.store.save(Regained(core.coalition, peer, core.store.incarnation, at, last))
+    core.store.save(RecoveryProgressRow(core.coalition, peer, core.store.incarnation, at, last))
 
 
-def lost_records(core: CoalitionCore, peer: str, lost: Lost) -> list[SignedRecord]:
+def lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) -> list[SignedRecord]:
     """The records that a peer asks for, and the votes of other members that carry the decisions among them."""
     member = member_of(peer)
     records = [

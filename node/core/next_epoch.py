@@ -14,12 +14,12 @@ from typing import Final
 
 import structlog
 
-from comity.attestation.authority.authoring import Author
-from comity.attestation.state_machines.next_epoch import Draft, EpochDrafts
+from comity.attestation.authority.authoring import SigningIdentity
+from comity.attestation.state_machines.next_epoch import EpochDraft, EpochDrafts
 from comity.attestation.state_machines.voter import Voter
 from comity.node.core.coalitions import BaseCore
-from comity.node.core.outgoing import GovernanceChanged, Wake
-from comity.node.store.state_rows import BallotsRecalled
+from comity.node.core.outgoing import GovernanceChanged, ScheduledWakeup
+from comity.node.store.state_rows import BallotRecoveryRow
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.serialization.envelope import SignedRecord
@@ -40,10 +40,10 @@ class EpochChooser:
         self._newcomers: dict[bytes, tuple[SignedRecord, ...]] = {}
 
     @property
-    def drafts(self) -> tuple[Draft, ...]:
+    def drafts(self) -> tuple[EpochDraft, ...]:
         return self._machine.drafts
 
-    def sign_as(self, author: Author) -> None:
+    def sign_as(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._machine.sign_as(author)
 
@@ -100,7 +100,7 @@ class EpochChooser:
         wakes_at = self._machine.wakes_at(now)
         if wakes_at is not None and wakes_at != self._wakes_at:
             self._wakes_at = wakes_at
-            core.outbox.append(Wake(wakes_at))
+            core.outbox.append(ScheduledWakeup(wakes_at))
 
     def _publish_newcomers(self) -> None:
         """Publish the newcomers' records if their epoch is known, also if another member has brought it."""
@@ -123,11 +123,11 @@ class EpochChooser:
         epoch, copied = core.holdings.epoch, core.store.copied
         if not copied or epoch.body.started > copied + ASK_AHEAD_S:
             return True
-        learned = core.store.find(BallotsRecalled, core.coalition)
+        learned = core.store.find(BallotRecoveryRow, core.coalition)
         if learned is not None and learned.copied >= copied:
             return True
         unread = sum(not voter.has_read({name}) for name in epoch.members if name != core.identity.member)
         if unread > (epoch.faults if core.clock.now() > copied + SILENCE_S else 0):
             return False
-        core.store.save(BallotsRecalled(core.coalition, copied))
+        core.store.save(BallotRecoveryRow(core.coalition, copied))
         return True

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from comity.node.store.rows import Head
-from comity.protocol.exchange.frames import AskFrame, encode_frame
-from comity.protocol.exchange.notices import SlotHead
+from comity.protocol.exchange.frames import VoteRequestFrame, encode_frame
+from comity.protocol.exchange.notices import PartitionHead
 from comity.protocol.serialization.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)
-class OutgoingAsk:
+class OutgoingVoteRequest:
     """An ask on its way to some members' nodes; `attached` are the records that travel with it."""
 
     ask: SignedRecord
@@ -22,11 +22,11 @@ class OutgoingAsk:
 
     def frame(self) -> bytes:
         records = tuple(record.encoded() for record in self.attached)
-        return encode_frame(AskFrame(ask=self.ask.encoded(), records=records))
+        return encode_frame(VoteRequestFrame(ask=self.ask.encoded(), records=records))
 
 
 @dataclass(frozen=True, slots=True)
-class OutgoingOffer:
+class OutgoingRecords:
     """Records that concern other members."""
 
     frame: bytes
@@ -34,22 +34,22 @@ class OutgoingOffer:
 
 
 @dataclass(frozen=True, slots=True)
-class News:
+class Announcement:
     """New records of this organization that others may want to pull: ids of governance records, and heads."""
 
     records: tuple[bytes, ...]
-    heads: tuple[SlotHead, ...]
+    heads: tuple[PartitionHead, ...]
 
 
-def news_of(records: Iterable[SignedRecord], heads: Iterable[Head]) -> News:
+def news_of(records: Iterable[SignedRecord], heads: Iterable[Head]) -> Announcement:
     """The news about records that this organization has just written, and about the heads that they raised."""
     governance = tuple(r.id for r in records if r.kind.log_of(r.header.outcome) == "governance")
-    raised = (SlotHead(head.asset, head.generation, head.actuation, head.partition) for head in heads)
-    return News(governance, tuple(raised))
+    raised = (PartitionHead(head.asset, head.generation, head.actuation, head.partition) for head in heads)
+    return Announcement(governance, tuple(raised))
 
 
 @dataclass(frozen=True, slots=True)
-class Wake:
+class ScheduledWakeup:
     """Call `tick` at this time."""
 
     at: float
@@ -68,10 +68,16 @@ class GovernanceChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class VouchersWanted:
+class VouchersNeeded:
     """The first ask of an intent waits for vouchers."""
 
 
 Outgoing: TypeAlias = (
-    OutgoingAsk | OutgoingOffer | News | Wake | IntentChanged | GovernanceChanged | VouchersWanted
+    OutgoingVoteRequest
+    | OutgoingRecords
+    | Announcement
+    | ScheduledWakeup
+    | IntentChanged
+    | GovernanceChanged
+    | VouchersNeeded
 )

@@ -28,11 +28,11 @@ from comity.attestation.logs.notes import (
     parse_note,
     parse_verifier,
 )
-from comity.attestation.logs.witness import AddCheckpoint
+from comity.attestation.logs.witness import AddCheckpointRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.own_log import Reply
+from comity.node.core.own_log import WitnessReply
 from comity.node.core.witnessing import ANSWER_S
-from comity.node.os_utils.outgoing_http import Route, hang_up, route_to
+from comity.node.os_utils.outgoing_http import HttpRoute, hang_up, route_to
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NOTE_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256
@@ -59,8 +59,10 @@ class OutsideWitness:
         self._is_first = True
         self.name = self._key.name
 
-    async def ask(self, origin: str, request: AddCheckpoint | None, old_root: bytes) -> Reply | str:  # noqa: ARG002
-        reply, deadline = Reply(), trio.current_time() + TIMEOUT_S
+    async def ask(
+        self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
+    ) -> WitnessReply | str:  # noqa: ARG002
+        reply, deadline = WitnessReply(), trio.current_time() + TIMEOUT_S
         if request is not None:
             answer = await self._call(self._url, "add-checkpoint", request.encoded(), deadline)
             if isinstance(answer, str):
@@ -80,23 +82,23 @@ class OutsideWitness:
         self._is_first = False
         return reply
 
-    def _reply(self, origin: str, request: AddCheckpoint, status: int, body: bytes) -> Reply:
+    def _reply(self, origin: str, request: AddCheckpointRequest, status: int, body: bytes) -> WitnessReply:
         if status == HTTPStatus.OK:
-            return Reply([self._key], body)
+            return WitnessReply([self._key], body)
         if status in (HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY):
             # Some witnesses answer 409 without a size if they hold another root.
             size = int(body) if status == HTTPStatus.CONFLICT and _SIZE.fullmatch(body) else request.old
             is_behind = request.old != size <= checkpoint_of(parse_note(request.note)).size
-            return Reply(size=size, problem="" if is_behind else _REFUSED)
+            return WitnessReply(size=size, problem="" if is_behind else _REFUSED)
         if status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
             key = Verifier(origin, SIGNS, self._core.identity.author.signer.public)
-            return Reply(
+            return WitnessReply(
                 problem=(
                     f"the witness does not recognize this log (status {status}). Check its URL, and ask its"
                     f" operator to register the origin {origin} with the key {key}"
                 )
             )
-        return Reply(problem=f"the witness returned status {status}. Check its URL")
+        return WitnessReply(problem=f"the witness returned status {status}. Check its URL")
 
     async def _call(
         self, prefix: str, path: str, body: bytes | None, until: float
@@ -117,7 +119,9 @@ class OutsideWitness:
             hang_up(route.connection.sock, *opened)
 
 
-def _send(route: Route, body: bytes | None, opened: list[socket.socket | None]) -> tuple[int, bytes] | str:
+def _send(
+    route: HttpRoute, body: bytes | None, opened: list[socket.socket | None]
+) -> tuple[int, bytes] | str:
     """Runs in a thread. `opened` gets the socket, because a connection forgets it while the last answer is read."""
     connection, headers = route.connection, {"User-Agent": f"comity/{__version__}", **route.headers}
     try:

@@ -15,18 +15,18 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from comity.attestation.authority.authoring import Author
-from comity.attestation.logs.notes import Checkpoint, Note, Verifier, cosign, parse_note, sign_note
+from comity.attestation.authority.authoring import SigningIdentity
+from comity.attestation.logs.notes import Checkpoint, SignedNote, Verifier, cosign, parse_note, sign_note
 from comity.attestation.logs.origins import SignedCheckpoint, cosigner, is_in, origin_of, signed_checkpoint
 from comity.attestation.logs.tree import consistency_proof
-from comity.attestation.logs.witness import AddCheckpoint
-from comity.node.client.problems import Refused
+from comity.attestation.logs.witness import AddCheckpointRequest
+from comity.node.client.problems import RequestRefusedError
 from comity.node.clock import DAY_S, HOUR_S, Clock
 from comity.node.core.control_records import controls, write_control
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.store.log_tree import LogTree
 from comity.node.store.queries import Store
-from comity.node.store.state_rows import KeptCheckpoint, LogRow, Witnessed
+from comity.node.store.state_rows import CheckpointRow, LogRow, WitnessCosignatureRow
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.errors import DecodeError, StoreError
@@ -41,7 +41,7 @@ KEPT_FOR_RECORDS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class WitnessReply:
     """The answer of a witness. Nothing in it is believed without a signature.
 
     Attributes:
@@ -58,7 +58,7 @@ class Reply:
     problem: str = ""
 
 
-class OwnLog:
+class NodeLog:
     """The logs in a node's store. The last one is that of the node's key, after `begin`.
 
     The argument `certificates` has those of all keys of this node, the oldest first.
@@ -67,7 +67,7 @@ class OwnLog:
         problems: by witness, why its last answer had no cosignature.
     """
 
-    def __init__(self, identity: Identity, store: Store, clock: Clock) -> None:
+    def __init__(self, identity: NodeIdentity, store: Store, clock: Clock) -> None:
         self._identity, self._store, self._clock = identity, store, clock
         self._author, self._coalition = identity.author, identity.author.coalition or b""
         self.logs = store.every(LogRow, self._coalition)
@@ -94,16 +94,16 @@ class OwnLog:
         """Whether this node has signed a checkpoint that its store does not lead to. It then signs nothing more."""
         return bool(self.origin and self.logs[-1].ahead)
 
-    def sign_as(self, author: Author) -> None:
+    def sign_as(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._author = author
 
-    def newest(self) -> KeptCheckpoint | None:
-        return next(iter(self._store.every(KeptCheckpoint, self.origin, last=1)), None)
+    def newest(self) -> CheckpointRow | None:
+        return next(iter(self._store.every(CheckpointRow, self.origin, last=1)), None)
 
-    def witnessed(self) -> list[Witnessed]:
+    def witnessed(self) -> list[WitnessCosignatureRow]:
         """The newest cosignature of each witness."""
-        return self._store.every(Witnessed, self.origin)
+        return self._store.every(WitnessCosignatureRow, self.origin)
 
     # The beginning
 
@@ -178,42 +178,42 @@ class OwnLog:
             note = sign_note(str(Checkpoint(self.origin, size, root)), self.origin, signer)
             dated = cosign(note, cosigner(self._identity.node, signer.public).name, signer, now)
             self._thin_checkpoints()
-            self._store.save(KeptCheckpoint(self.origin, size, now, 0, note.with_lines(dated).encoded()))
+            self._store.save(CheckpointRow(self.origin, size, now, 0, note.with_lines(dated).encoded()))
         self._whole_at = now
         return True
 
     def _thin_checkpoints(self) -> None:
         """Before a new checkpoint, drop the last if it is close to the one before, unless only it is witnessed."""
-        if len(kept := self._store.every(KeptCheckpoint, self.origin, last=2)) <= 1:
+        if len(kept := self._store.every(CheckpointRow, self.origin, last=2)) <= 1:
             return
         earlier, last = kept
         spacing = HOUR_S if last.size - earlier.size >= KEPT_FOR_RECORDS else DAY_S
         if abs(last.at - earlier.at) < spacing and (earlier.witnesses or not last.witnesses):
-            self._store.forget(KeptCheckpoint, last.origin, last.size)
+            self._store.forget(CheckpointRow, last.origin, last.size)
 
     # Witnesses
 
     def is_due(self, witness: str) -> bool:
         """Whether a witness has not cosigned the newest checkpoint."""
-        newest, known = self.newest(), self._store.find(Witnessed, self.origin, witness)
+        newest, known = self.newest(), self._store.find(WitnessCosignatureRow, self.origin, witness)
         return newest is not None and (known is None or known.size != newest.size)
 
-    def request_for(self, witness: str) -> tuple[AddCheckpoint, bytes] | None:
+    def request_for(self, witness: str) -> tuple[AddCheckpointRequest, bytes] | None:
         """The request to cosign the newest checkpoint, and the root at its old size. None if the store lacks a part."""
-        newest, known = self.newest(), self._store.find(Witnessed, self.origin, witness)
+        newest, known = self.newest(), self._store.find(WitnessCosignatureRow, self.origin, witness)
         if newest is None or (note := _parsed_note(newest.note)) is None:
             return None
         old = self._sizes.get(witness, known.size if known is not None else 0)
         old, hash_of = old if 0 <= old <= newest.size else 0, self._tree().hash_of
         proof = tuple(consistency_proof(old, newest.size, hash_of))
-        request = AddCheckpoint(old, proof, Note(note.text, note.lines[:1]).encoded())
+        request = AddCheckpointRequest(old, proof, SignedNote(note.text, note.lines[:1]).encoded())
         return (request, hash_of(0, old)) if all(proof) else None
 
     def take(
         self,
         witness: str,
-        request: AddCheckpoint | None,
-        reply: Reply,
+        request: AddCheckpointRequest | None,
+        reply: WitnessReply,
         certificates: Sequence[NodeCertificate],
     ) -> bool:
         """Take the reply of a witness. Returns whether to ask again, because it knows another size."""
@@ -238,11 +238,11 @@ class OwnLog:
             self.problems[witness] = problem
         return False
 
-    def _store_cosignature(self, witness: str, sent: SignedCheckpoint, reply: Reply) -> str:
+    def _store_cosignature(self, witness: str, sent: SignedCheckpoint, reply: WitnessReply) -> str:
         """Store a cosignature. Returns why it does not count, if it does not."""
         whole, size = _parsed_note(sent.note.encoded() + reply.lines), sent.checkpoint.size
         # An empty line in the answer would make more of the note its text.
-        note = Note(sent.note.text, whole.lines if whole is not None else ())
+        note = SignedNote(sent.note.text, whole.lines if whole is not None else ())
         valid = [(key, *dated) for key in reply.keys if (dated := note.cosignature(key))]
         if not valid:
             return "the response does not contain a valid cosignature from the witness's key"
@@ -256,8 +256,8 @@ class OwnLog:
             return ""
         with self._store.batch():
             cosigned = sent.note.with_lines(line).encoded()
-            self._store.save(Witnessed(self.origin, witness, str(key), size, at, cosigned))
-            kept = self._store.find(KeptCheckpoint, self.origin, size)
+            self._store.save(WitnessCosignatureRow(self.origin, witness, str(key), size, at, cosigned))
+            kept = self._store.find(CheckpointRow, self.origin, size)
             if kept is not None and (whole := _parsed_note(kept.note)) is not None:
                 whole = whole.with_lines(line)
                 self._store.save(replace(kept, witnesses=len(whole.lines) - 2, note=whole.encoded()))
@@ -280,7 +280,7 @@ class OwnLog:
             is_earlier_log = origin < self.origin if key == present else present in keys[keys.index(key) :]
             if is_earlier_log:
                 # The node signs nothing while the log of another coalition is set back.
-                with suppress(Refused):
+                with suppress(RequestRefusedError):
                     self._note_loss(signed_note.checkpoint)
                 continue
             log.error(
@@ -316,7 +316,7 @@ class OwnLog:
             write_control(self._store, self._author, self._clock.now(), "records_lost", loss)
 
 
-def _parsed_note(data: bytes) -> Note | None:
+def _parsed_note(data: bytes) -> SignedNote | None:
     try:
         return parse_note(data)
     except DecodeError:

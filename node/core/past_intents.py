@@ -12,14 +12,19 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final, cast
 
-from comity.attestation.authority.authoring import Author
-from comity.attestation.evaluation.tally import Undecided, VoteRecord, countable, tally
-from comity.attestation.state_machines.record_set import Holdings
-from comity.attestation.state_machines.tracked_intent import UNDECIDED, Standing, TrackedIntent, pause_after
+from comity.attestation.authority.authoring import SigningIdentity
+from comity.attestation.evaluation.tally import UndecidedTally, VoteRecord, countable, tally
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.attestation.state_machines.tracked_intent import (
+    UNDECIDED,
+    IntentStatus,
+    TrackedIntent,
+    pause_after,
+)
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import IntentRow
-from comity.protocol.bodies.execution import Ask, Intent, Permit, Refusal, Vote
+from comity.protocol.bodies.execution import Intent, Permit, Refusal, Vote, VoteRequest
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.bodies.outcome import Cause, Need, union
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
@@ -38,12 +43,12 @@ class PastIntent:
     state: IntentState
 
     @property
-    def asked(self) -> dict[int, VerifiedRecord[Ask]]:
+    def asked(self) -> dict[int, VerifiedRecord[VoteRequest]]:
         """The asks for it, by their t."""
-        return {record.body.t: record for record in only(Ask, self.own)}
+        return {record.body.t: record for record in only(VoteRequest, self.own)}
 
 
-def past_intents(store: Store, holdings: Holdings, author: Author) -> Iterator[PastIntent]:
+def past_intents(store: Store, holdings: RecordSet, author: SigningIdentity) -> Iterator[PastIntent]:
     """This node's undecided intents from earlier processes, the last updated first.
 
     If the store is a copy, intents from before the copy are not resumed. The node with the other store may have
@@ -59,7 +64,9 @@ def past_intents(store: Store, holdings: Holdings, author: Author) -> Iterator[P
             store.save_intent(replace(row, status="expired"))
 
 
-def past_intent(store: Store, holdings: Holdings, author: Author, intent_id: bytes) -> TrackedIntent | None:
+def past_intent(
+    store: Store, holdings: RecordSet, author: SigningIdentity, intent_id: bytes
+) -> TrackedIntent | None:
     """A finished intent of this node, in its last state; None if there is no such intent."""
     row = store.intent(intent_id)
     intent = holdings.get(intent_id, Intent) if row is not None and row.status not in UNDECIDED else None
@@ -72,7 +79,7 @@ def past_intent(store: Store, holdings: Holdings, author: Author, intent_id: byt
         offered=past.offered,
         after=max(asked, default=0),
         together=past.state.together,
-        standing=cast(Standing, row.status),
+        standing=cast(IntentStatus, row.status),
         asks=len(asked),
         backoff=pause_after(len(asked)),
         declined=past.state.declined,
@@ -97,7 +104,7 @@ def past_intent(store: Store, holdings: Holdings, author: Author, intent_id: byt
     return tracked
 
 
-def _votes_on(tracked: TrackedIntent, store: Store, holdings: Holdings) -> dict[str, VoteRecord]:
+def _votes_on(tracked: TrackedIntent, store: Store, holdings: RecordSet) -> dict[str, VoteRecord]:
     """The valid votes on the last ask, by member."""
     ask, intent = tracked.ask, tracked.intent
     epoch = holdings.epochs.get(ask.body.epochs[0].epoch) if ask is not None else None
@@ -110,17 +117,17 @@ def _votes_on(tracked: TrackedIntent, store: Store, holdings: Holdings) -> dict[
     return {vote.member: vote for vote in countable(held, ask, intent, epoch)}
 
 
-def _why_open(tracked: TrackedIntent, holdings: Holdings) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
+def _why_open(tracked: TrackedIntent, holdings: RecordSet) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
     """The causes and needs that left an intent undecided at its last ask."""
     ask, votes = tracked.ask, tuple(tracked.votes.values())
     if ask is None or not votes:
         return (), ()
     result = tally(votes, ask, tracked.intent, holdings.epochs[ask.body.epochs[0].epoch])
-    return (result.causes, result.needs) if isinstance(result, Undecided) else ((), ())
+    return (result.causes, result.needs) if isinstance(result, UndecidedTally) else ((), ())
 
 
 def _load_intent(
-    row: IntentRow, intent: VerifiedRecord[Intent], store: Store, holdings: Holdings, author: Author
+    row: IntentRow, intent: VerifiedRecord[Intent], store: Store, holdings: RecordSet, author: SigningIdentity
 ) -> PastIntent:
     stored = store.about(row.intent, member=author.member, execution=True)
     about = [record for signed in stored if (record := holdings.get(signed.id)) is not None]
@@ -138,7 +145,7 @@ def _load_intent(
     )
 
 
-def _is_of_node(record: AnyRecord, holdings: Holdings, author: Author) -> bool:
+def _is_of_node(record: AnyRecord, holdings: RecordSet, author: SigningIdentity) -> bool:
     """Whether this node wrote a record, with its current key or with an earlier one."""
     if record.header.key == author.signer.key_id:
         return True

@@ -16,8 +16,8 @@ from comity.attestation.state_machines.releases import (
 )
 from comity.attestation.state_machines.supporting_records import certificate_records
 from comity.attestation.state_machines.vote_request_records import has_approval_set_aside
-from comity.attestation.state_machines.voter import AskArrived
-from comity.node.client.problems import Refused
+from comity.attestation.state_machines.voter import VoteRequestArrived
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, RequestWithRecords, are_slow_to_admit
 from comity.node.core.challenges import challenge_for
 from comity.node.core.code_statements import offer_lacking
@@ -28,35 +28,35 @@ from comity.node.core.lost_records import lost_records
 from comity.node.core.share_listing import shares_page
 from comity.node.core.voucher_state import offer_vouchers_lacking
 from comity.node.store.head_names import filed_as
-from comity.protocol.bodies.execution import Actuation, Ask
+from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.decision_inputs.execution_modes import APART
-from comity.protocol.decision_inputs.extracts import Statement
+from comity.protocol.decision_inputs.extracts import SqlStatement
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
-    Answer,
-    AskAnswerFrame,
-    AskChallengeFrame,
-    AskFrame,
-    AskKeysFrame,
-    AskSharesFrame,
-    AskStatementFrame,
-    AskVotesFrame,
-    AskVoucherFrame,
+    ChallengeRequestFrame,
     CosignFrame,
     DeclineFrame,
     FeedFrame,
     FetchFrame,
     HeadFrame,
-    Lost,
+    HistoryCursor,
+    KeysRequestFrame,
     OfferFrame,
     PageFrame,
+    PeerRequest,
+    PeerResponse,
     ProblemFrame,
     RecordsFrame,
-    Request,
+    SharesRequestFrame,
+    SiteQueryFrame,
     StatementFrame,
+    StatementRequestFrame,
     VoteFrame,
-    VotesFrame,
+    VoteHistoryFrame,
+    VoteHistoryRequestFrame,
+    VoteRequestFrame,
+    VoucherRequestFrame,
     decode_request,
     encode_frame,
 )
@@ -79,7 +79,7 @@ def answer_peer(
     admitted: bool = False,
     only_feed: bool = False,
     only_epochs: bool = False,
-) -> bytes | RequestWithRecords | AskAnswerFrame:
+) -> bytes | RequestWithRecords | SiteQueryFrame:
     """Answer one request of a peer, or return the records that have to be admitted first.
 
     A request for the answer to a question is returned, because a runner has to work on it.
@@ -102,16 +102,16 @@ def answer_peer(
         answer = _answer(core, request, peer, admitted=admitted)
     except DecodeError as exc:
         answer = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
-    except Refused as exc:
+    except RequestRefusedError as exc:
         answer = DeclineFrame(code=exc.code)
-    return answer if isinstance(answer, RequestWithRecords | AskAnswerFrame) else encode_frame(answer)
+    return answer if isinstance(answer, RequestWithRecords | SiteQueryFrame) else encode_frame(answer)
 
 
 def _answer(  # noqa: PLR0912  # one case for each request
-    core: CoalitionCore, request: Request, peer: str, *, admitted: bool
-) -> Answer | RequestWithRecords | AskAnswerFrame:
+    core: CoalitionCore, request: PeerRequest, peer: str, *, admitted: bool
+) -> PeerResponse | RequestWithRecords | SiteQueryFrame:
     match request:
-        case AskFrame():
+        case VoteRequestFrame():
             return _vote(core, request, peer, admitted=admitted)
         case FetchFrame():
             # Epochs travel in pages, where their order is known.
@@ -123,48 +123,48 @@ def _answer(  # noqa: PLR0912  # one case for each request
                 if request.lost is None
                 else _lost_records_frame(core, peer, request.lost)
             )
-        case AskAnswerFrame():
+        case SiteQueryFrame():
             return request if admitted else RequestWithRecords(request.records, None)
         case HeadFrame():
             head = head_records(core, request.asset, request.partition, request.realm or PRODUCTION)
             return _records_frame(core, head)
         case OfferFrame():
             return RequestWithRecords(request.records, encode_frame(RecordsFrame()))
-        case AskVotesFrame():
+        case VoteHistoryRequestFrame():
             return _votes_cast(core, request.votes)
-        case AskChallengeFrame():
+        case ChallengeRequestFrame():
             return challenge_for(core, request)
-        case AskKeysFrame():
+        case KeysRequestFrame():
             return (
                 core.callbacks.handle_key_request(core, request)
                 if admitted
                 else RequestWithRecords(request.records, None)
             )
-        case AskVoucherFrame():
+        case VoucherRequestFrame():
             return _voucher_word(core, request) if admitted else RequestWithRecords(request.records, None)
-        case AskSharesFrame():
+        case SharesRequestFrame():
             return shares_page(core, member_of(peer), request)
         case CosignFrame():
             return answer_cosign(core, request, peer)
-        case AskStatementFrame():
+        case StatementRequestFrame():
             statement = statement_for_peer(core, request.intent)
             return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")
 
 
-def _lost_records_frame(core: CoalitionCore, peer: str, lost: Lost) -> RecordsFrame:
+def _lost_records_frame(core: CoalitionCore, peer: str, lost: HistoryCursor) -> RecordsFrame:
     return _records_frame(core, lost_records(core, peer, lost))
 
 
 def _vote(
-    core: CoalitionCore, request: AskFrame, peer: str, *, admitted: bool
-) -> Answer | RequestWithRecords:
+    core: CoalitionCore, request: VoteRequestFrame, peer: str, *, admitted: bool
+) -> PeerResponse | RequestWithRecords:
     ask = decode_record(request.ask)
     attached = tuple(decode_record(data) for data in request.records)
     if not admitted and (len(attached) > AT_ONCE_MAX or are_slow_to_admit(attached)):
         return RequestWithRecords(request.records, None)
     if core.restored.read() and _rests_on_approval_set_aside(core, ask, attached):
         return DeclineFrame(code="restore_unconfirmed")
-    answer = core.judge(AskArrived(ask, attached, peer))
+    answer = core.judge(VoteRequestArrived(ask, attached, peer))
     if not isinstance(answer, SignedRecord):
         return answer
     offer_lacking(core, answer, attached)
@@ -172,7 +172,7 @@ def _vote(
     return VoteFrame(vote=answer.encoded())
 
 
-def _voucher_word(core: CoalitionCore, request: AskVoucherFrame) -> Answer:
+def _voucher_word(core: CoalitionCore, request: VoucherRequestFrame) -> PeerResponse:
     """Answer for a voucher, but decline until the node has caught up: it may lack an adverse record."""
     if not core.voter.votes(core.clock.now()):
         return DeclineFrame(code="starting")
@@ -184,7 +184,7 @@ def _rests_on_approval_set_aside(
 ) -> bool:
     """Whether an ask names an approval that may have been made with a revoked key. The backup lacks such news."""
     body = decode_body(ask)
-    named = frozenset(body.relied if isinstance(body, Ask) else ())
+    named = frozenset(body.relied if isinstance(body, VoteRequest) else ())
     at_hand = (*(record for record in attached if record.id in named), *core.store.get(named))
     return has_approval_set_aside(at_hand, core.holdings)
 
@@ -265,7 +265,7 @@ def head_records(
         wanted |= {head.actuation, stands.actuation if stands is not None else head.actuation}
     records = {r.id: r for i in sorted(wanted) for r in certificate_records(core.holdings, i)}
     has_waiting = any(has_results(holder.holdings) for holder in core.coalitions)
-    for version in core.holdings.get_all(wanted if has_waiting else (), Actuation):
+    for version in core.holdings.get_all(wanted if has_waiting else (), MaterializationRecord):
         records |= {record.id: record.record for record in words_on_waiting(core.holdings, version)}
         for member in core.holdings.epoch.members:
             versions = back_to_copy(core.holdings, version, member)
@@ -275,7 +275,7 @@ def head_records(
     return [records[i] for i in sorted(records)]
 
 
-def statement_for_peer(core: CoalitionCore, intent: bytes) -> Statement | None:
+def statement_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement | None:
     """The statement of an own intent, if people were asked to judge it and the coalition knows all of its tables."""
     tracked, requests = core.requester.tracked(intent), core.coalitions.agent_requests
     if tracked is None or requests is None:
@@ -284,13 +284,13 @@ def statement_for_peer(core: CoalitionCore, intent: bytes) -> Statement | None:
     request = requests.get(body.run.run)
     is_asked = any(need.code in ("approval", CODE_REVIEW) for need in tracked.needs)
     is_approved = any(record.header.outcome == "approved" for record in core.holdings.about(intent))
-    known = {version.body.asset for version in core.holdings.get_all(body.inputs(), Actuation)}
+    known = {version.body.asset for version in core.holdings.get_all(body.inputs(), MaterializationRecord)}
     if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
         return None
     return request.statement
 
 
-def _votes_cast(core: CoalitionCore, wanted: Lost) -> VotesFrame:
+def _votes_cast(core: CoalitionCore, wanted: HistoryCursor) -> VoteHistoryFrame:
     """The answer to a peer: the intents of some of this organization's votes."""
     votes = core.store.of_kind(
         "vote",
@@ -300,5 +300,5 @@ def _votes_cast(core: CoalitionCore, wanted: Lost) -> VotesFrame:
         before=(wanted.at, wanted.before or b""),
         limit=VOTED_MAX,
     )
-    more = Lost(votes[-1].header.at, wanted.since, votes[-1].id) if len(votes) == VOTED_MAX else None
-    return VotesFrame(tuple(vote.header.subject[0] for vote in votes if vote.header.subject), more)
+    more = HistoryCursor(votes[-1].header.at, wanted.since, votes[-1].id) if len(votes) == VOTED_MAX else None
+    return VoteHistoryFrame(tuple(vote.header.subject[0] for vote in votes if vote.header.subject), more)

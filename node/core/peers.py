@@ -11,7 +11,15 @@ from comity.attestation.state_machines.node_certificates import (
     former_certificates,
 )
 from comity.gossip.addresses import parse_address
-from comity.gossip.transport import ADDRESSES_MAX, PEERS_MAX, Fault, Peer, PeerFault, PeerName, Transport
+from comity.gossip.transport import (
+    ADDRESSES_MAX,
+    PEERS_MAX,
+    ConnectionFault,
+    Peer,
+    PeerFault,
+    PeerName,
+    Transport,
+)
 from comity.node.clock import Clock
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import NodeCertificate
@@ -125,7 +133,9 @@ class PeerTracker:
             for name, fault in self._transport.faults().items():
                 peers[name] = replace(peers.get(name, PeerConnection(connected=False, since=0)), fault=fault)
             if self._transport.has_twin():
-                peers[self._own] = PeerConnection(connected=True, since=0, fault=PeerFault(Fault.TWICE))
+                peers[self._own] = PeerConnection(
+                    connected=True, since=0, fault=PeerFault(ConnectionFault.TWICE)
+                )
         return peers
 
     async def watch(self, transport: Transport, own: PeerName) -> None:

@@ -19,10 +19,10 @@ import msgspec
 from comity.attestation.evaluation.adverse import takes_back
 from comity.attestation.evaluation.reporting_rights import credentials_above
 from comity.attestation.evaluation.reviews import is_statement
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import chain_of
 from comity.node.core.coalitions import BaseCore
-from comity.node.store.state_rows import CarriedOver
+from comity.node.store.state_rows import RestoredCredentialRow
 from comity.protocol.bodies.governance import Credential, PublicKey, Revocation, Suspension
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord, is_a
@@ -31,13 +31,15 @@ _OF_THE_KEY: Final = ("key_stolen", "key_lost")
 """Reasons of revocations that hold for every credential of a key, in every coalition."""
 _COUNTED: Final = ("credential", "revocation", "suspension")
 
-_TakingBack: TypeAlias = VerifiedRecord[Revocation | Suspension]
-TakenBack: TypeAlias = Literal["", "revoked", "suspended"]
-RevocationsByKey: TypeAlias = dict[PublicKey, list[tuple[_TakingBack, VerifiedRecord[Credential]]]]
+_RevocationOrSuspension: TypeAlias = VerifiedRecord[Revocation | Suspension]
+RevocationStatus: TypeAlias = Literal["", "revoked", "suspended"]
+RevocationsByKey: TypeAlias = dict[
+    PublicKey, list[tuple[_RevocationOrSuspension, VerifiedRecord[Credential]]]
+]
 """Revocations and suspensions, each with its credential, by the key of that credential."""
 
 
-class Restore(msgspec.Struct, frozen=True):
+class RestoreEntry(msgspec.Struct, frozen=True):
     """One restore of a home. Times are in seconds since 1970.
 
     Attributes:
@@ -65,12 +67,12 @@ class Restore(msgspec.Struct, frozen=True):
         return credential.body.subject_kind != "automation" and not self.predates(credential.record)
 
 
-def unconfirmed(restores: Sequence[Restore]) -> Restore | None:
+def unconfirmed(restores: Sequence[RestoreEntry]) -> RestoreEntry | None:
     """The last restore, unless the operator has confirmed it. It stands for the earlier ones."""
     return restores[-1] if restores and not restores[-1].confirmed else None
 
 
-def taken_back_in(coalitions: Iterable[Holdings], member: str) -> RevocationsByKey:
+def taken_back_in(coalitions: Iterable[RecordSet], member: str) -> RevocationsByKey:
     """The revocations and suspensions of an organization's credentials."""
     by_key: RevocationsByKey = {}
     for holdings in coalitions:
@@ -85,17 +87,17 @@ def taken_back_in(coalitions: Iterable[Holdings], member: str) -> RevocationsByK
 
 
 def carried_over(
-    restores: Sequence[Restore],
+    restores: Sequence[RestoreEntry],
     taken: RevocationsByKey,
-    holdings: Holdings,
+    holdings: RecordSet,
     credential: VerifiedRecord[Credential],
     now: int,
-) -> TakenBack:
+) -> RevocationStatus:
     """`revoked` or `suspended` if a restore may have lost such a record, by those for the same key; otherwise empty.
 
     A revocation wins, and ended suspensions do not count. Nothing carries over if a record names the credential itself.
     """
-    state: TakenBack = ""
+    state: RevocationStatus = ""
     for link in _with_earlier_keys(holdings, credential):
         for record, target in taken.get(link.body.key, ()):
             if isinstance(record.body, Suspension) and now >= record.body.until:
@@ -109,7 +111,7 @@ def carried_over(
 
 
 def _with_earlier_keys(
-    holdings: Holdings, credential: VerifiedRecord[Credential]
+    holdings: RecordSet, credential: VerifiedRecord[Credential]
 ) -> Iterator[VerifiedRecord[Credential]]:
     """A credential, and those for automation that it continues under a new key. A restore signs these again."""
     yield credential
@@ -121,8 +123,8 @@ def _with_earlier_keys(
 
 
 def _applies(
-    restores: Sequence[Restore],
-    record: _TakingBack,
+    restores: Sequence[RestoreEntry],
+    record: _RevocationOrSuspension,
     target: VerifiedRecord[Credential],
     link: VerifiedRecord[Credential],
     *,
@@ -158,7 +160,7 @@ class RestoreState:
 
     def __init__(self, core: BaseCore) -> None:
         self._core = core
-        self.read: Callable[[], Sequence[Restore]] = tuple
+        self.read: Callable[[], Sequence[RestoreEntry]] = tuple
         self.command = ""
         self._counts: list[int] = []
         self._counts_noted: list[int] = []
@@ -166,7 +168,7 @@ class RestoreState:
         self._has_waited = False
         core.holdings.sets_aside = self._sets_aside
 
-    def unconfirmed(self) -> Restore | None:
+    def unconfirmed(self) -> RestoreEntry | None:
         restore = unconfirmed(self.read())
         self._has_waited |= restore is not None
         return restore
@@ -188,9 +190,9 @@ class RestoreState:
             with core.store.batch():
                 for credential in core.holdings.every(Credential):
                     if state := self.state_of(credential):
-                        core.store.save(CarriedOver(credential.id, state))
+                        core.store.save(RestoredCredentialRow(credential.id, state))
                     else:
-                        core.store.forget(CarriedOver, credential.id)
+                        core.store.forget(RestoredCredentialRow, credential.id)
             self._counts_noted = counts
 
     def waiting_link(self, credential: bytes) -> VerifiedRecord[Credential] | None:
@@ -198,12 +200,15 @@ class RestoreState:
         restore = self.unconfirmed()
         return next(filter(restore.doubts, self._chain(credential)), None) if restore is not None else None
 
-    def state_of(self, credential: VerifiedRecord[Credential]) -> TakenBack:
+    def state_of(self, credential: VerifiedRecord[Credential]) -> RevocationStatus:
         """As `carried_over`, by the records of all coalitions. For one that is out, the last note counts."""
         core, restores = self._core, self.read()
         if not restores or credential.member != core.identity.member:
             return ""
-        if core.coalitions.out and (noted := core.store.find(CarriedOver, credential.id)) is not None:
+        if (
+            core.coalitions.out
+            and (noted := core.store.find(RestoredCredentialRow, credential.id)) is not None
+        ):
             return "revoked" if noted.state == "revoked" else "suspended"
         if (counts := self._record_counts()) != self._counts:
             holdings = (other.holdings for other in core.coalitions)

@@ -18,33 +18,33 @@ import structlog
 import trio
 
 from comity.attestation.state_machines.vote_request_records import votes_wait_s
-from comity.gossip.transport import PeerName, Reason, RequestError, Transport
+from comity.gossip.transport import PeerName, RequestError, RequestFailureReason, Transport
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
 from comity.node.core.lost_records import lost_intents, lost_since, lost_to_ask_for, note_regained
 from comity.node.core.outgoing import (
+    Announcement,
     GovernanceChanged,
     IntentChanged,
-    News,
     Outgoing,
-    OutgoingAsk,
-    OutgoingOffer,
-    VouchersWanted,
-    Wake,
+    OutgoingRecords,
+    OutgoingVoteRequest,
+    ScheduledWakeup,
+    VouchersNeeded,
 )
 from comity.node.core.peer_requests import answer_peer
 from comity.node.core.worker_thread import LANE
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.exchange.frames import (
-    AnswerFrame,
-    AskAnswerFrame,
     FeedFrame,
     FetchFrame,
     HeadFrame,
     ProblemFrame,
     RecordsFrame,
+    SiteQueryFrame,
+    SiteResponseFrame,
     decode_answer,
     encode_frame,
 )
@@ -70,16 +70,16 @@ CLOCK_READ_EVERY_S: Final = 60.0
 log = structlog.get_logger("comity.node")
 
 
-class Runner(Protocol):
+class CallRunner(Protocol):
     """Runs calls one after the other: in the worker's thread, or in tests in the thread of the caller."""
 
     async def run(self, function: Callable[[], T]) -> T: ...
 
 
-class Service:
+class CoalitionService:
     """One coalition's core, running. From now on only the thread of `runner` uses the core."""
 
-    def __init__(self, core: CoalitionCore, runner: Runner) -> None:
+    def __init__(self, core: CoalitionCore, runner: CallRunner) -> None:
         self.core = core
         self._runner = runner
         self._transport: Transport | None = None
@@ -95,12 +95,12 @@ class Service:
         self._vouchers = trio.Event()
         self._failure: StoreError | None = None
         self._failed = trio.Event()
-        self.beside: Sequence[Service] = ()
+        self.beside: Sequence[CoalitionService] = ()
         """The services of the node's other coalitions. A call may concern their cores, too."""
-        self.on_news: Callable[[News], None] | None = None
+        self.on_news: Callable[[Announcement], None] | None = None
         self.greeting: Callable[[PeerName], Awaitable[None]] | None = None
         """Called when a node has connected, before its records are read."""
-        self.replying: Callable[[str, AskAnswerFrame], Awaitable[AnswerFrame]] | None = None
+        self.replying: Callable[[str, SiteQueryFrame], Awaitable[SiteResponseFrame]] | None = None
         """Replies to a member that asks for the answer to its question."""
         self.read_to_end: dict[str, int] = {}
         """By member: the time when the records of one of its nodes were last read to the end, by this node's clock."""
@@ -133,7 +133,7 @@ class Service:
             return answer
         # A site needs time for its answer. The asker's other requests, such as for votes, go on meanwhile.
         return encode_frame(
-            await self.replying(member_of(peer), answer) if self.replying else AnswerFrame("working")
+            await self.replying(member_of(peer), answer) if self.replying else SiteResponseFrame("working")
         )
 
     # What programs beside the node call
@@ -144,7 +144,7 @@ class Service:
         The records that it has signed are on the disk before its result, its error or a message leaves the thread.
         """
 
-        def run() -> tuple[T, list[tuple[Service, list[Outgoing]]]]:
+        def run() -> tuple[T, list[tuple[CoalitionService, list[Outgoing]]]]:
             try:
                 result, own = function(*args, **kwargs), _drain_and_vote_if_alone(self.core)
                 # Each core may leave work for those after it.
@@ -170,11 +170,11 @@ class Service:
             service._carry(messages)  # noqa: SLF001  # an object of this class
         return result
 
-    def all(self) -> list[Service]:
+    def all(self) -> list[CoalitionService]:
         """The services of all coalitions of this node."""
         return [self, *self.beside]
 
-    def of(self, core: CoalitionCore) -> Service:
+    def of(self, core: CoalitionCore) -> CoalitionService:
         return next(service for service in self.all() if service.core is core)
 
     def reachable(self) -> frozenset[str]:
@@ -328,7 +328,7 @@ class Service:
     def _carry(self, outgoing: Sequence[Outgoing]) -> None:
         for message in outgoing:
             match message:
-                case Wake(at):
+                case ScheduledWakeup(at):
                     # All times are kept, because the core names each of them only once.
                     heapq.heappush(self._wakes, at)
                     self._woken.set()
@@ -339,15 +339,15 @@ class Service:
                 case GovernanceChanged():
                     self._governance.set()
                     self._governance = trio.Event()
-                case VouchersWanted():
+                case VouchersNeeded():
                     self._vouchers.set()
                     self._vouchers = trio.Event()
-                case News():
+                case Announcement():
                     if self.on_news is not None:
                         self.on_news(message)
-                case OutgoingAsk():
+                case OutgoingVoteRequest():
                     self._start(self._send_ask, message)
-                case OutgoingOffer():
+                case OutgoingRecords():
                     # Nobody reads the answers.
                     for member in message.members:
                         self._start(self.answer_of, member, message.frame)
@@ -368,7 +368,7 @@ class Service:
         if self._asking:
             await self._idle.wait()
 
-    async def _send_ask(self, asked: OutgoingAsk) -> None:
+    async def _send_ask(self, asked: OutgoingVoteRequest) -> None:
         self._asking += 1
         frame = asked.frame()
         try:
@@ -386,7 +386,7 @@ class Service:
                 self._idle.set()
                 self._idle = trio.Event()
 
-    async def _ask_self(self, asked: OutgoingAsk) -> None:
+    async def _ask_self(self, asked: OutgoingVoteRequest) -> None:
         await self.unharmed(self.core.identity.node, lambda: self.call(self.core.vote_for_self, asked))
 
     async def _ask_member(self, member: str, ask: bytes, frame: bytes, within_s: float) -> None:
@@ -430,12 +430,12 @@ class Service:
     async def ask_for_files(self, name: PeerName, payload: bytes, silent_s: float) -> bytes:
         """The answer of a node on the stream for files. Raises: RequestError: it gives none."""
         if self._transport is None:
-            raise RequestError(Reason.UNREACHABLE, name)
+            raise RequestError(RequestFailureReason.UNREACHABLE, name)
         return await self._transport.request_files(name, payload, timeout_s=silent_s)
 
     async def _answer_after(
         self, brought: RequestWithRecords, payload: bytes, peer: PeerName
-    ) -> bytes | AskAnswerFrame:
+    ) -> bytes | SiteQueryFrame:
         """Admit the many or expensive records of a request first, and then answer the request."""
         try:
             await self.admit(peer, brought.records)
@@ -588,7 +588,7 @@ class Service:
 def _drain_and_vote_if_alone(core: CoalitionCore) -> list[Outgoing]:
     """The messages of a core. If they have one ask, and it is for this member alone, the core votes on it at once."""
     messages = core.drain()
-    asks = [message for message in messages if isinstance(message, OutgoingAsk)]
+    asks = [message for message in messages if isinstance(message, OutgoingVoteRequest)]
     if len(asks) != 1 or asks[0].members != (core.identity.member,) or not core.is_alone:
         return messages
     core.vote_for_self(asks[0])

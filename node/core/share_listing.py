@@ -11,13 +11,19 @@ from itertools import islice
 from comity.attestation.state_machines.releases import back_to_copy, copy_record_id, has_results
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Head
-from comity.protocol.bodies.execution import Actuation
-from comity.protocol.exchange.frames import AskSharesFrame, ProblemFrame, SharedSlot, SharesFrame, ShareTerms
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.exchange.frames import (
+    ProblemFrame,
+    SharedPartition,
+    SharesFrame,
+    SharesRequestFrame,
+    ShareTerms,
+)
 from comity.protocol.limits import PARTITIONING_BYTES_MAX, SHARED_SLOTS_MAX
 from comity.protocol.serialization.encoding import encode
 
 
-def shares_page(core: CoalitionCore, member: str, request: AskSharesFrame) -> SharesFrame | ProblemFrame:
+def shares_page(core: CoalitionCore, member: str, request: SharesRequestFrame) -> SharesFrame | ProblemFrame:
     after = request.after
     start = (after.asset, after.partition) if after is not None else ("", "")
     if request.wants_terms:
@@ -58,20 +64,20 @@ def _list_terms(core: CoalitionCore, member: str, after: str) -> Iterator[ShareT
             yield ShareTerms(asset, is_restricted=True)
 
 
-def _slots_after(core: CoalitionCore, member: str, start: tuple[str, str]) -> Iterator[SharedSlot]:
+def _slots_after(core: CoalitionCore, member: str, start: tuple[str, str]) -> Iterator[SharedPartition]:
     may_wait = any(has_results(holder.holdings) for holder in core.coalitions)
     shared = (asset for asset, share in core.shares.items() if member in share.to)
     for asset in sorted(asset for asset in shared if asset >= start[0]):
         heads = sorted(core.store.heads(asset, coalition=core.coalition), key=lambda head: head.partition)
         if not heads and asset != start[0]:
-            yield SharedSlot(asset)
+            yield SharedPartition(asset)
         for head in (head for head in heads if (asset, head.partition) > start):
             last_copy = _last_copy(core, head, member) if may_wait else None
-            yield SharedSlot(asset, head.partition, last_copy or head.actuation)
+            yield SharedPartition(asset, head.partition, last_copy or head.actuation)
 
 
 def _last_copy(core: CoalitionCore, head: Head, member: str) -> bytes | None:
     """The record by which a member may read a version that has waited. It can be newer than the head."""
-    newest = core.holdings.get(head.actuation, Actuation)
+    newest = core.holdings.get(head.actuation, MaterializationRecord)
     versions = back_to_copy(core.holdings, newest, member) if newest is not None else []
     return copy_record_id(core.holdings, versions[-1], member) if versions else None

@@ -19,10 +19,10 @@ from contextlib import contextmanager
 from itertools import takewhile
 from typing import Final
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.node.store.queries import Store
 from comity.node.store.rows import signature_bytes
-from comity.node.store.state_rows import VerifiedMark
+from comity.node.store.state_rows import VerifiedProgressRow
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 
@@ -46,7 +46,7 @@ def gc_paused() -> Generator[None, None, None]:
 class VerifiedFeed:
     """The mark of one coalition's feed, after `count` records."""
 
-    def __init__(self, store: Store, coalition: bytes, author: Author) -> None:
+    def __init__(self, store: Store, coalition: bytes, author: SigningIdentity) -> None:
         self._store = store
         self._coalition = coalition
         secret = hmac.digest(author.salt_key, _SECRET, "sha256")
@@ -55,7 +55,7 @@ class VerifiedFeed:
 
     def known(self) -> list[tuple[bytes, bytes]]:
         """Ids and headers of the records before the mark. Empty if the store has changed, so all are verified again."""
-        mark = self._store.find(VerifiedMark, self._coalition)
+        mark = self._store.find(VerifiedProgressRow, self._coalition)
         rows = self._store.headers(self._coalition, mark.records) if mark is not None else []
         digest = self._digest.copy()
         for row in rows:
@@ -81,7 +81,7 @@ class VerifiedFeed:
             self._digest.update(_bytes_of(record))
             self.count += 1
         if self.count > before:
-            self._store.save(VerifiedMark(self._coalition, self.count, self._digest.digest()))
+            self._store.save(VerifiedProgressRow(self._coalition, self.count, self._digest.digest()))
 
     def _page(self, position: int) -> tuple[SignedRecord, ...]:
         """The records after a position. Positions have no gaps, so the position is the number of records before it."""

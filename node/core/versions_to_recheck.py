@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Final
 
 from comity.attestation.evaluation.reporting_rights import is_report
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.node.store.queries import Store
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
@@ -45,7 +45,7 @@ class VersionsToRecheck:
                     self._authors[record.member] = None
                 else:
                     self._wrong.update(dict.fromkeys(report.header.subject))
-        elif isinstance(record.body, Actuation) and record.header.outcome == "promoted":
+        elif isinstance(record.body, MaterializationRecord) and record.header.outcome == "promoted":
             self._wrong[record.id] = self._made[record.id] = None
 
     def add_made(self, version: bytes) -> None:
@@ -76,8 +76,8 @@ class VersionsToRecheck:
                 self._used[version] = descendants[-1].place
 
     def take(
-        self, holdings: Holdings, store: Store
-    ) -> tuple[list[VerifiedRecord[Actuation]], list[VerifiedRecord[Actuation]]]:
+        self, holdings: RecordSet, store: Store
+    ) -> tuple[list[VerifiedRecord[MaterializationRecord]], list[VerifiedRecord[MaterializationRecord]]]:
         """A few versions with new adverse records, and a few versions whose inputs are to be looked at."""
         while self._authors:
             member, _ = self._authors.popitem(last=False)
@@ -89,6 +89,8 @@ class VersionsToRecheck:
         return _take_few(self._wrong, holdings), _take_few(self._made, holdings)
 
 
-def _take_few(waiting: OrderedDict[bytes, None], holdings: Holdings) -> list[VerifiedRecord[Actuation]]:
+def _take_few(
+    waiting: OrderedDict[bytes, None], holdings: RecordSet
+) -> list[VerifiedRecord[MaterializationRecord]]:
     chosen = [waiting.popitem(last=False)[0] for _ in range(min(LOOKS_PER_TURN_MAX, len(waiting)))]
-    return holdings.get_all(chosen, Actuation)
+    return holdings.get_all(chosen, MaterializationRecord)

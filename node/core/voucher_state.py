@@ -10,15 +10,15 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from comity.attestation.evaluation.recognition import Key, classes_behind, keys_in
+from comity.attestation.evaluation.recognition import VoucherKey, classes_behind, keys_in
 from comity.attestation.state_machines.releases import has_left_for, lets_cross
 from comity.attestation.state_machines.voucher_lookup import standing_vouchers, vouchers_for
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.crossings import crossed_by
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup
 from comity.protocol.bodies.governance import Recognition
 from comity.protocol.bodies.outcome import Cause, union
-from comity.protocol.decision_inputs.vouchers import VOUCHER, ToVouch, origin_of, stands_for
+from comity.protocol.decision_inputs.vouchers import VOUCHER, VoucherCandidate, origin_of, stands_for
 from comity.protocol.limits import VOUCHER_S
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
@@ -54,11 +54,14 @@ class VoucherState:
 
     def causes(self, core: BaseCore, intent: VerifiedRecord[Intent]) -> tuple[Cause, ...]:
         """Why this node has not got the vouchers that an intent needs of it."""
-        inputs = core.holdings.get_all(intent.body.inputs(), Actuation)
+        inputs = core.holdings.get_all(intent.body.inputs(), MaterializationRecord)
         return self.causes_for(core, inputs, keys_in(intent, intent.body.classes))
 
     def causes_for(
-        self, core: BaseCore, versions: Iterable[VerifiedRecord[Actuation]], keys: Iterable[Key] = ()
+        self,
+        core: BaseCore,
+        versions: Iterable[VerifiedRecord[MaterializationRecord]],
+        keys: Iterable[VoucherKey] = (),
     ) -> tuple[Cause, ...]:
         """Why versions that this organization has carried, and some more crossings, have no voucher in force."""
         reasons, recognised = {key: self._lacks.get(key[2]) for key in keys}, recognitions_in(core)
@@ -88,8 +91,8 @@ def carried_from(core: C) -> list[C]:
 
 
 def crossings_from(
-    core: BaseCore, lower: BaseCore, intent: VerifiedRecord[Intent], groups: Iterable[ItemClass]
-) -> Iterator[ToVouch]:
+    core: BaseCore, lower: BaseCore, intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]
+) -> Iterator[VoucherCandidate]:
     """The crossings from a coalition into some classes of an own intent, if the node still knows their versions."""
     behind = crossed_by(core, intent.id)
     for group in groups:
@@ -99,10 +102,14 @@ def crossings_from(
                     i for slot in behind.get(crossing.origin, ()) for i in lower.holdings.promoted_in(slot)
                 )
                 if origin_of(core.coalition, versions) == crossing.origin:
-                    yield ToVouch(tuple(versions), crossing.vouched.state, group.asset, intent.body.purpose)
+                    yield VoucherCandidate(
+                        tuple(versions), crossing.vouched.state, group.asset, intent.body.purpose
+                    )
 
 
-def owners_withdrawn(core: BaseCore, newest: VerifiedRecord[Actuation], recipient: str) -> list[str]:
+def owners_withdrawn(
+    core: BaseCore, newest: VerifiedRecord[MaterializationRecord], recipient: str
+) -> list[str]:
     """The owners that no longer agree to a crossing into an own version, or own ancestors that a recipient lacks."""
     holdings, ahead, seen = core.holdings, [newest], {newest.id}
     steps: dict[tuple[bytes, str], bool] = {}
@@ -113,7 +120,7 @@ def owners_withdrawn(core: BaseCore, newest: VerifiedRecord[Actuation], recipien
             continue
         if version is newest or not has_left_for(holdings, version, recipient):
             steps[version.body.intent, version.body.asset] = state.vouched
-            ahead += holdings.get_all(set(version.body.inputs) - seen, Actuation)
+            ahead += holdings.get_all(set(version.body.inputs) - seen, MaterializationRecord)
             seen.update(version.body.inputs)
     withdrawn: set[str] = set()
     for (made_by, asset), is_vouched in steps.items():
@@ -126,7 +133,7 @@ def owners_withdrawn(core: BaseCore, newest: VerifiedRecord[Actuation], recipien
     return sorted(withdrawn)
 
 
-def _agrees(core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: ItemClass) -> bool:
+def _agrees(core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: PartitionGroup) -> bool:
     """Whether an owner agrees now to the crossings into a class. Only vouchers can say that of a stand-in."""
     now, keys = core.clock.now(), keys_in(intent, [group])
     if stands_for(owner):
@@ -140,7 +147,7 @@ def lets_enter(core: BaseCore, owner: str, asset: str, purpose: str) -> bool:
     return any(lets_cross(other.holdings, *wanted) for other in core.coalitions)
 
 
-def file_carried(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
+def file_carried(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Let the node find an own version again if vouchers have to be renewed for it."""
     is_own = version.member == core.identity.member
     intent = core.holdings.get(version.body.intent, Intent) if is_own else None

@@ -15,15 +15,15 @@ from typing import Final, Protocol
 import trio
 
 from comity.attestation.logs.origins import cosigner
-from comity.attestation.logs.witness import AddCheckpoint
+from comity.attestation.logs.witness import AddCheckpointRequest
 from comity.attestation.state_machines.node_certificates import certificates_in_force
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import certificates, cosigned_notes, in_force
-from comity.node.core.own_log import SIGN_EVERY_S, Reply
-from comity.node.core.service import Service
+from comity.node.core.own_log import SIGN_EVERY_S, WitnessReply
+from comity.node.core.service import CoalitionService
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
-    CosignedFrame,
+    CosignatureFrame,
     CosignFrame,
     ProblemFrame,
     decode_answer,
@@ -51,23 +51,27 @@ class Witness(Protocol):
     @property
     def name(self) -> str: ...
 
-    async def ask(self, origin: str, request: AddCheckpoint | None, old_root: bytes) -> Reply | str:
+    async def ask(
+        self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
+    ) -> WitnessReply | str:
         """Its reply, or why it gives none. Without a request, it only says what it holds of the log."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class _Peer:
+class _PeerWitness:
     """The node of another member, over the connection of a coalition."""
 
-    service: Service
+    service: CoalitionService
     node: str
 
     @property
     def name(self) -> str:
         return self.node.removeprefix("spiffe://")
 
-    async def ask(self, origin: str, request: AddCheckpoint | None, old_root: bytes) -> Reply | str:  # noqa: ARG002
+    async def ask(
+        self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
+    ) -> WitnessReply | str:  # noqa: ARG002
         service = self.service
         frame = CosignFrame(
             request.encoded() if request else b"", old_root, await service.call(cosigned_notes, service.core)
@@ -76,17 +80,17 @@ class _Peer:
         return await service.call(peer_reply, service.core, self.node, data) if data is not None else SILENT
 
 
-def peer_reply(core: CoalitionCore, node: str, data: bytes) -> Reply:
+def peer_reply(core: CoalitionCore, node: str, data: bytes) -> WitnessReply:
     """Read the answer of a member's node."""
     try:
         answer = decode_answer(data)
     except DecodeError:
-        return Reply(problem="the witness's response cannot be parsed")
-    if not isinstance(answer, CosignedFrame):
+        return WitnessReply(problem="the witness's response cannot be parsed")
+    if not isinstance(answer, CosignatureFrame):
         code = answer.code if isinstance(answer, ProblemFrame) else ""
-        return Reply(problem=_REFUSALS.get(code, ""))
+        return WitnessReply(problem=_REFUSALS.get(code, ""))
     keys = [cosigner(node, certificate.key) for certificate in in_force(core, node)]
-    return Reply(keys, answer.line, answer.held, size=0)
+    return WitnessReply(keys, answer.line, answer.held, size=0)
 
 
 class WitnessTask:
@@ -98,7 +102,7 @@ class WitnessTask:
     """
 
     def __init__(
-        self, service: Service, outside: Sequence[Witness] = (), *, by_partners: bool = False
+        self, service: CoalitionService, outside: Sequence[Witness] = (), *, by_partners: bool = False
     ) -> None:
         self._service, self._core, self._log = service, service.core, service.core.log
         self._outside, self._by_partners = outside, by_partners
@@ -116,7 +120,7 @@ class WitnessTask:
             name: self._log.problems.get(name, "") if name in reached else SILENT for name in self.names()
         }
 
-    def _services(self) -> list[Service]:
+    def _services(self) -> list[CoalitionService]:
         """The coalitions whose members are witnesses."""
         services = self._service.all() if self._by_partners and self._core.is_alone else [self._service]
         return [service for service in services if service.core.coalitions.part_in(service.core) == "member"]
@@ -130,7 +134,7 @@ class WitnessTask:
 
     def _in_reach(self) -> list[Witness]:
         peers = {
-            node: _Peer(service, node)
+            node: _PeerWitness(service, node)
             for service in reversed(self._services())
             for node in sorted(service.connected_nodes())
         }
@@ -157,7 +161,7 @@ class WitnessTask:
             if at is None or now > at + min(SIGN_EVERY_S, at - self._begun):
                 self._asked_at[witness.name] = now
                 due.append((witness, self._awaits_reply(witness.name)))
-        return [(witness, offers) for witness, offers in due if offers or isinstance(witness, _Peer)]
+        return [(witness, offers) for witness, offers in due if offers or isinstance(witness, _PeerWitness)]
 
     async def run(self) -> None:
         """Sign checkpoints and have them cosigned, until cancelled. A slow witness delays no other."""

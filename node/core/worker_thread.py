@@ -38,7 +38,7 @@ LANE: Final = ContextVar[object]("lane", default=None)
 
 
 @dataclass(slots=True)
-class _Call:
+class _QueuedCall:
     function: Callable[[], Any]
     token: trio.lowlevel.TrioToken
     task: trio.lowlevel.Task
@@ -52,7 +52,7 @@ def running_call() -> object:
     return _RUNNING.get()
 
 
-class Worker:
+class WorkerThread:
     """A thread with a deep stack that runs the calls of each lane in the order in which they were made.
 
     Args:
@@ -61,7 +61,7 @@ class Worker:
 
     def __init__(self, name: str, timed: Callable[[float], None] = lambda _: None) -> None:
         self._timed = timed
-        self._lanes: dict[object, deque[_Call]] = {}
+        self._lanes: dict[object, deque[_QueuedCall]] = {}
         self._stirred, self._is_closed = threading.Condition(), False
         self._waiting = Counter[object]()
         self._doors = defaultdict[object, trio.lowlevel.ParkingLot](trio.lowlevel.ParkingLot)
@@ -90,7 +90,7 @@ class Worker:
             self._doors[lane].unpark()
 
     async def _run(self, function: Callable[[], T], lane: object) -> T:
-        call = _Call(function, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
+        call = _QueuedCall(function, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
         with self._stirred:
             self._lanes.setdefault(lane, deque()).append(call)
             self._stirred.notify()
@@ -109,7 +109,7 @@ class Worker:
             self._stirred.notify()
         self._thread.join()
 
-    def _calls(self) -> Iterator[_Call]:
+    def _calls(self) -> Iterator[_QueuedCall]:
         """The calls, by turns of their lanes, until the worker is closed and none is left."""
         rests_until: dict[object, float] = {}
         lane: object = None

@@ -16,35 +16,35 @@ from typing import Final
 import msgspec
 
 from comity.node.client.node_client import NodeClient, _decoded
-from comity.node.client.permit_values import VALUES_BYTES_MAX, PermitValues, ValuesForm
+from comity.node.client.permit_values import VALUES_BYTES_MAX, PermitValues, PermitValuesRequest
 from comity.node.client.subject_index_schemas import (
     IndexedPage,
     IndexedVersion,
-    IndexKeyAnswer,
-    IndexKeyForm,
-    IndexPartAnswer,
-    IndexPartForm,
+    IndexKeyRequest,
+    IndexKeyResponse,
+    IndexPartRequest,
+    IndexPartResponse,
 )
-from comity.node.data_subjects.subject_index import Subjects, index_of
+from comity.node.data_subjects.subject_index import SubjectSet, index_of
 
 PART_BYTES: Final = 2 * 1_048_576
 """Bytes of an index in one request. In base64 they are less than the node takes."""
 
 
 def send_index(
-    client: NodeClient, start: str, partition: str, subjects: Subjects, *, salted: bool = False
+    client: NodeClient, start: str, partition: str, subjects: SubjectSet, *, salted: bool = False
 ) -> str:
     """Make the index of a version, and have the node keep it. Returns its digest.
 
     Raises:
         NodeError: the node does not keep it.
     """
-    answer = client._post("/v1/subject-keys", IndexKeyForm(start, partition), IndexKeyAnswer)
+    answer = client._post("/v1/subject-keys", IndexKeyRequest(start, partition), IndexKeyResponse)
     index = index_of(subjects, answer.salt, bytes.fromhex(answer.key), secrets.token_hex(16) * salted)
     digest = hashlib.sha256(index).hexdigest()
     for offset in range(0, len(index), PART_BYTES):
-        part = IndexPartForm(start, digest, len(index), offset, index[offset : offset + PART_BYTES])
-        client._post("/v1/subject-indexes", part, IndexPartAnswer)
+        part = IndexPartRequest(start, digest, len(index), offset, index[offset : offset + PART_BYTES])
+        client._post("/v1/subject-indexes", part, IndexPartResponse)
     return digest
 
 
@@ -54,7 +54,7 @@ def permit_values(client: NodeClient, intent: str) -> PermitValues:
     Raises:
         NodeError: the node lacks one.
     """
-    form = msgspec.json.encode(ValuesForm(intent))
+    form = msgspec.json.encode(PermitValuesRequest(intent))
     return _decoded(client._exchange("POST", "/v1/values", form, bytes_max=VALUES_BYTES_MAX), PermitValues)
 
 

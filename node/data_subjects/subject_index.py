@@ -46,14 +46,14 @@ SPELLING: Final = bytes(HASH_BYTES - LISTED_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
-class Subjects:
+class SubjectSet:
     """The distinct subjects of one version, as canonical texts, and the column that names them."""
 
     column: str
     texts: Collection[str]
 
 
-class Heading(msgspec.Struct, frozen=True, omit_defaults=True):
+class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """The first line of an index. `salt` and `check` are in hex."""
 
     column: str
@@ -110,7 +110,7 @@ def keyed(key: bytes, text: str) -> bytes:
     return hmac.digest(key, text.encode(errors="surrogatepass"), "sha256")
 
 
-def index_of(subjects: Subjects, salt: str, key: bytes, nonce: str = "") -> bytes:
+def index_of(subjects: SubjectSet, salt: str, key: bytes, nonce: str = "") -> bytes:
     """The index of a version, under the key that the node has derived from `salt`."""
     pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
     # A longer index cannot be a list.
@@ -119,15 +119,15 @@ def index_of(subjects: Subjects, salt: str, key: bytes, nonce: str = "") -> byte
     entries = [keyed(key, text) for text in subjects.texts]
     entries += (keyed(key, text)[:LISTED_BYTES] + SPELLING for text in others)
     heading = msgspec.json.encode(
-        Heading(subjects.column, salt, keyed(key, "").hex(), pseudonyms, spellings, nonce)
+        IndexHeader(subjects.column, salt, keyed(key, "").hex(), pseudonyms, spellings, nonce)
     )
     return heading + b"\n" + b"".join(sorted(entries))
 
 
-def heading_of(begins: bytes) -> Heading | None:
+def heading_of(begins: bytes) -> IndexHeader | None:
     """The heading in the first bytes of an index; None if they have none."""
     try:
-        return msgspec.json.decode(begins.partition(b"\n")[0], type=Heading)
+        return msgspec.json.decode(begins.partition(b"\n")[0], type=IndexHeader)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
 

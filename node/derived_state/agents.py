@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from comity.node.core.core import CoalitionCore
-from comity.node.store.agent_requests import AgentRequests
+from comity.node.store.agent_requests import AgentRequestStore
 from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.governance import Credential, Suspension
 from comity.protocol.decision_inputs.extracts import extract_of, source_of
@@ -14,7 +14,7 @@ from comity.protocol.serialization.identifiers import pattern_within
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
-def requests_of(core: CoalitionCore) -> AgentRequests:
+def requests_of(core: CoalitionCore) -> AgentRequestStore:
     requests = core.coalitions.agent_requests
     if requests is None:
         raise LocalProtocolError(

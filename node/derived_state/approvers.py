@@ -11,15 +11,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.authority.credentials import Chain, read_chain
+from comity.attestation.authority.credentials import CredentialChain, read_chain
 from comity.attestation.authority.findings import Finding
 from comity.attestation.authority.signing import key_id
 from comity.attestation.evaluation.approvals import OWN_INTENT, approving_chain, approving_credential
 from comity.attestation.policy.engine import classes_above
 from comity.attestation.state_machines.supporting_records import chain_of
 from comity.attestation.state_machines.tracked_intent import ENDED
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.responses import ApprovalState, ApprovalSummary, Statement
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.responses import ApprovalState, ApprovalSummary, StatementAuthor
 from comity.node.core.core import CoalitionCore
 from comity.node.core.pending_approvals import of_last_week
 from comity.node.derived_state.intent_status import standing_of
@@ -196,7 +196,7 @@ def _is_spoken_against(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> b
     permit = unused_permit(core, intent)
     try:
         return permit is not None and is_spoken_against(core.holdings, intent, permit)
-    except Refused:
+    except RequestRefusedError:
         return False
 
 
@@ -208,7 +208,7 @@ def _why_no_help(
 ) -> Cause | str:
     """The reason why an approval under a credential would change nothing on an open intent; empty if it would help."""
     chain = _approver_chain(core, intent, record.id)
-    if not isinstance(chain, Chain):
+    if not isinstance(chain, CredentialChain):
         return chain
     return "" if wanted & classes_held(core, chain.classes) else "not_wanted"
 
@@ -227,7 +227,7 @@ def classes_held(core: CoalitionCore, classes: Iterable[str]) -> frozenset[str]:
 
 def _approver_chain(
     core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes, t: int = 0
-) -> Chain | Cause | str:
+) -> CredentialChain | Cause | str:
     governance = core.holdings.governance()
     if governance is None:
         return "governance_missing"
@@ -238,7 +238,7 @@ def _approver_chain(
     if revoked & {link.id for link in chain_of(credential, core.holdings)}:
         return "credential_taken_back"
     requester = read_chain(intent.body.credential, relied, governance.epoch, governance.taxonomy, t)
-    if not isinstance(requester, Chain):
+    if not isinstance(requester, CredentialChain):
         return "requester_unknown"
     chain = approving_chain(credential, intent, requester, relied, governance.epoch, governance.taxonomy, t)
     return chain.cause if isinstance(chain, Finding) else chain
@@ -312,7 +312,7 @@ def why_not_counted(
     if isinstance(credential, str):
         return credential
     chain = _approver_chain(core, intent, credential, t)
-    return "" if isinstance(chain, Chain) else chain
+    return "" if isinstance(chain, CredentialChain) else chain
 
 
 def _not_counted_sentence(why: Cause | str) -> str:
@@ -338,7 +338,7 @@ def approval_row(
     }
 
 
-def author_of(core: CoalitionCore, record: AnyRecord) -> Statement:
+def author_of(core: CoalitionCore, record: AnyRecord) -> StatementAuthor:
     """The author of a record: member, subject, classes, key and credential, with the time of the record."""
     credential = credential_of(core, record)
     return {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
 
@@ -29,7 +29,7 @@ def governance_in(core: CoalitionCore) -> Governance:
     """
     governance = core.holdings.governance()
     if governance is None:
-        raise Refused(
+        raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
         )
     return governance

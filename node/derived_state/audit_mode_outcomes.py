@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.store.rows import Observation
+from comity.node.store.rows import ObservationRow
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.limits import BODY_BYTES_MAX
@@ -22,7 +22,7 @@ UNGOVERNED: Final = "ungoverned"
 """The outcome of an asset that no policy covers."""
 
 
-class Seen(msgspec.Struct, frozen=True):
+class AuditModeOutcome(msgspec.Struct, frozen=True):
     """How often a step that makes an asset would have had one outcome for one reason.
 
     Attributes:
@@ -44,8 +44,8 @@ class Seen(msgspec.Struct, frozen=True):
     """
 
     outcome: str
-    cause: TermForm
-    needs: list[TermForm] = []
+    cause: CodedReason
+    needs: list[CodedReason] = []
     inputs: list[str] = []
     of_others: list[str] = []
     beside: list[str] = []
@@ -69,14 +69,14 @@ class Seen(msgspec.Struct, frozen=True):
         return f"{self.outcome} {self.cause.rule} {self.cause.code} {column}".rstrip()
 
 
-def seen_in(row: Observation) -> Seen:
+def seen_in(row: ObservationRow) -> AuditModeOutcome:
     """The state of an observation.
 
     Raises:
         StoreError: it is damaged.
     """
     try:
-        return msgspec.json.decode(row.state, type=Seen)
+        return msgspec.json.decode(row.state, type=AuditModeOutcome)
     except msgspec.DecodeError as exc:
         raise StoreError(f"The audit mode entry for {row.asset!r:.80} is corrupted in the store.") from exc
 

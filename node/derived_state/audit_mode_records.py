@@ -17,7 +17,7 @@ _PIECES: Final = tuple(f"patterns_{letter}" for letter in "abcdefghijkl")
 """The parameters that hold the patterns of `audit_mode`. An observation has 16 parameters, and the rest are numbers."""
 
 
-class AuditMode(NamedTuple):
+class AuditModeScope(NamedTuple):
     """The assets in audit mode, as the records of one coalition state them.
 
     Attributes:
@@ -39,7 +39,7 @@ class AuditMode(NamedTuple):
         ]
 
 
-def audit_modes(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditMode | None]:
+def audit_modes(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditModeScope | None]:
     """For the parameters of each `audit_mode` record in a log: the state, or None if the next record continues it."""
     text = ""
     for part in parts:
@@ -47,5 +47,5 @@ def audit_modes(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditMode 
         if part.get("more"):
             yield None
         else:
-            yield AuditMode(tuple(map(unquote, text.split())), number_in(part, "others"))
+            yield AuditModeScope(tuple(map(unquote, text.split())), number_in(part, "others"))
             text = ""

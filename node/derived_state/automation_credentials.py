@@ -89,7 +89,7 @@ def _own_automation(core: CoalitionCore) -> bytes | None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Automations:
+class _AutomationCredentials:
     """The credentials for automation that this node's own key holds or has held, the newest first.
 
     Attributes:
@@ -103,13 +103,13 @@ class _Automations:
     revoked: set[bytes] = field(default_factory=set[bytes])
 
 
-_chosen: Final[WeakKeyDictionary[CoalitionCore, _Automations]] = WeakKeyDictionary()
+_chosen: Final[WeakKeyDictionary[CoalitionCore, _AutomationCredentials]] = WeakKeyDictionary()
 """A coalition has thousands of credentials after some years, and every step asks for the one of its node."""
 
 
-def _automations(core: CoalitionCore) -> _Automations:
+def _automations(core: CoalitionCore) -> _AutomationCredentials:
     state, identity = core.holdings.state, core.identity
-    known = _chosen.get(core, _Automations())
+    known = _chosen.get(core, _AutomationCredentials())
     if known.count != state.count("credential"):
         records = [
             record
@@ -120,7 +120,9 @@ def _automations(core: CoalitionCore) -> _Automations:
         ]
         records.sort(key=lambda r: (r.header.at, r.header.number, r.id), reverse=True)
         for_production = tuple(record for record in records if PRODUCTION in record.body.realms)
-        known = _Automations(state.count("credential"), tuple(records), for_production, known.revoked)
+        known = _AutomationCredentials(
+            state.count("credential"), tuple(records), for_production, known.revoked
+        )
         _chosen[core] = known
     return known
 

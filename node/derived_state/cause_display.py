@@ -9,23 +9,23 @@ from typing import Final
 from comity.node.client.json_values import plain_term
 from comity.node.client.problems import first_of
 from comity.node.client.responses import VoteCause
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.messages.catalog import page_for
 from comity.node.messages.coded_reasons import cause_form
 from comity.node.messages.escaping import visible_word
-from comity.protocol.bodies.outcome import Cause, Mode
+from comity.protocol.bodies.outcome import Cause, OutcomeKind
 from comity.protocol.serialization.name_escaping import column_as_written
 
-_MODES: Final[Mapping[str, Mode]] = {"refuses": Mode.REFUSE, "defers": Mode.DEFER}
+_MODES: Final[Mapping[str, OutcomeKind]] = {"refuses": OutcomeKind.REFUSE, "defers": OutcomeKind.DEFER}
 """By the effect of one of Comity's own causes: the mode that it leads to."""
-_STOPPED: Final[Mapping[str, Mode]] = {"refuse": Mode.REFUSE, "defer": Mode.DEFER}
+_STOPPED: Final[Mapping[str, OutcomeKind]] = {"refuse": OutcomeKind.REFUSE, "defer": OutcomeKind.DEFER}
 """By an outcome that does not let the step run: the mildest mode of a cause that leads to it."""
 
 
 def causes_shown(
     core: CoalitionCore, causes: Iterable[Cause], outcome: str = "", epoch: bytes = b""
-) -> list[TermForm]:
+) -> list[CodedReason]:
     """The causes with their sentences: first those that refuse, then those that defer, then those that restrict.
 
     Args:
@@ -34,12 +34,14 @@ def causes_shown(
         epoch: that of the vote. Its rules may have had other sentences than those in force.
     """
     ranked = causes_by_mode(core, causes)
-    mildest = _STOPPED.get(outcome, Mode.EXECUTE)
+    mildest = _STOPPED.get(outcome, OutcomeKind.EXECUTE)
     is_empty = any(cause.code == "extent_empty" for _, cause in ranked)
 
-    def leads(mode: Mode, cause: Cause) -> bool:
+    def leads(mode: OutcomeKind, cause: Cause) -> bool:
         return (
-            mode is Mode.EXECUTE or mode.rank <= mildest.rank or (is_empty and "columns" in cause.parameters)
+            mode is OutcomeKind.EXECUTE
+            or mode.rank <= mildest.rank
+            or (is_empty and "columns" in cause.parameters)
         )
 
     sentences = core.holdings.sentences_at(epoch) if epoch else core.sentences()
@@ -48,7 +50,7 @@ def causes_shown(
     return [_explain_empty_output(form, shown) if form.code == "extent_empty" else form for form in forms]
 
 
-def _explain_empty_output(form: TermForm, causes: Sequence[Cause]) -> TermForm:
+def _explain_empty_output(form: CodedReason, causes: Sequence[Cause]) -> CodedReason:
     """Add the withheld columns and a remedy. The cause's own sentence is frozen, because reports contain it."""
     names = {name for cause in causes for name in str(cause.parameters.get("columns", "")).split(",") if name}
     if not names:
@@ -64,27 +66,29 @@ def _explain_empty_output(form: TermForm, causes: Sequence[Cause]) -> TermForm:
     return replace(form, message=message)
 
 
-def with_modes(core: CoalitionCore, causes: Iterable[TermForm]) -> list[VoteCause]:
+def with_modes(core: CoalitionCore, causes: Iterable[CodedReason]) -> list[VoteCause]:
     """Causes for programs, each with the outcome that its rule asks for."""
     modes = rule_modes(core)
     return [{**plain_term(cause), "mode": str(modes.get((cause.rule, cause.code), ""))} for cause in causes]
 
 
-def causes_by_mode(core: CoalitionCore, causes: Iterable[Cause]) -> list[tuple[Mode, Cause]]:
+def causes_by_mode(core: CoalitionCore, causes: Iterable[Cause]) -> list[tuple[OutcomeKind, Cause]]:
     """Each cause with the mode that it leads to, the strictest first.
 
     The mode is *execute* if a cause only explains, or if its rule is not in force any more.
     """
     modes = rule_modes(core)
 
-    def mode_of(cause: Cause) -> Mode:
+    def mode_of(cause: Cause) -> OutcomeKind:
         page = page_for(cause.code, "cause")
-        return modes.get((cause.rule, cause.code), _MODES.get(page.effect if page else "", Mode.EXECUTE))
+        return modes.get(
+            (cause.rule, cause.code), _MODES.get(page.effect if page else "", OutcomeKind.EXECUTE)
+        )
 
     return sorted(((mode_of(cause), cause) for cause in causes), key=lambda pair: pair[0].rank)
 
 
-def rule_modes(core: CoalitionCore) -> dict[tuple[str, str], Mode]:
+def rule_modes(core: CoalitionCore) -> dict[tuple[str, str], OutcomeKind]:
     """By the id of a rule in force, and by the reason that it gives: the mode that it asks for."""
     rules = (rule for bundle in core.policies for rule in bundle.rules.rules)
     return {(rule.id, rule.effects.reason): rule.effects.mode for rule in rules}

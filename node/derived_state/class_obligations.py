@@ -5,12 +5,12 @@ Spec: docs/spec/policy.md section 6.6.
 
 from __future__ import annotations
 
-from comity.attestation.evaluation.claims import PermittedClass
+from comity.attestation.evaluation.claims import PermittedGroup
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import with_class_keys
 
 
-def keyed_obligations(permitted: PermittedClass) -> list[Obligation]:
+def keyed_obligations(permitted: PermittedGroup) -> list[Obligation]:
     """Only an output without declared columns gets keys. The state of declared columns lacks the withheld columns."""
     classed = () if permitted.group.columns else permitted.claim.state.column_classes
     return [

@@ -12,13 +12,13 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
 
-from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
+from comity.attestation.authority.credentials import CredentialChain, bound_problem, read_chain
 from comity.attestation.evaluation.approvals import OWN_INTENT
 from comity.attestation.evaluation.reviews import (
     BY_AGENT,
     OWN_CODE,
-    CountedStatements,
     SignedStatement,
+    ValidCodeStatements,
     is_person,
     review_problem,
 )
@@ -26,8 +26,8 @@ from comity.attestation.state_machines.supporting_records import chain_of
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client.code_schemas import AssetCode, CodeChanges, CodeStatement, StatementState
 from comity.node.client.problems import first_of
-from comity.node.client.step_schemas import ParameterForm, TermForm
-from comity.node.core.code_file_lists import Lists, files_in, lists_kept
+from comity.node.client.step_schemas import CodedReason, ParameterValue
+from comity.node.core.code_file_lists import FileListsByDigest, files_in, lists_kept
 from comity.node.core.code_statements import statements_about, statements_for
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import author_of, classes_held
@@ -37,8 +37,8 @@ from comity.node.derived_state.revocations import state_of
 from comity.node.messages.coded_reasons import need_form
 from comity.node.messages.escaping import named
 from comity.node.messages.reason_text import cause_sentence, deed_for
-from comity.node.store.state_rows import KeptSource
-from comity.protocol.bodies.execution import ClassJudgement, Intent, ItemClass, Observation
+from comity.node.store.state_rows import AssetSourceRow
+from comity.protocol.bodies.execution import GroupEvaluation, Intent, Observation, PartitionGroup
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.code_reviews import (
     AUTHORED,
@@ -69,7 +69,7 @@ _PROBLEMS: Final = {
 _CHANGES: Final = ("changed", "added", "removed")
 
 
-def chain_now(core: CoalitionCore, credential: bytes | None) -> Chain | str:
+def chain_now(core: CoalitionCore, credential: bytes | None) -> CredentialChain | str:
     """The chain of a credential, or the reason why nothing counts under it now."""
     links, governance = chain_of(credential, core.holdings), core.holdings.governance()
     if governance is None:
@@ -80,12 +80,16 @@ def chain_now(core: CoalitionCore, credential: bytes | None) -> Chain | str:
         return f"the credential predates a restore that has not been confirmed yet ({core.restored.command})"
     relied = {link.id: link for link in links}
     chain = read_chain(credential or b"", relied, governance.epoch, governance.taxonomy, core.clock.now())
-    return chain if isinstance(chain, Chain) else cause_sentence(chain.cause.code, chain.cause.parameters)
+    return (
+        chain
+        if isinstance(chain, CredentialChain)
+        else cause_sentence(chain.cause.code, chain.cause.parameters)
+    )
 
 
 def _state_and_chain(
     core: CoalitionCore, record: VerifiedRecord[Observation]
-) -> tuple[StatementState, Chain | str]:
+) -> tuple[StatementState, CredentialChain | str]:
     """The state of a statement for any asset, with the chain of its signer or the reason why it does not count."""
     if state_of(core, record):
         return "withdrawn", "it was withdrawn"
@@ -94,7 +98,7 @@ def _state_and_chain(
     if core.clock.now() >= record.body.not_after:
         return "ended", f"it expired on {date_of(record.body.not_after)}"
     chain = chain_now(core, record.authority)
-    return "counts" if isinstance(chain, Chain) else "does not count", chain
+    return "counts" if isinstance(chain, CredentialChain) else "does not count", chain
 
 
 def statement_row(
@@ -118,7 +122,7 @@ def statement_row(
 
 
 def meets(
-    core: CoalitionCore, member: str, classes: Iterable[str], need: TermForm, *, by_person: bool
+    core: CoalitionCore, member: str, classes: Iterable[str], need: CodedReason, *, by_person: bool
 ) -> bool:
     """Whether a review is of the class and of the member that a need names. CI speaks for no member."""
     wanted = need.parameters
@@ -127,7 +131,9 @@ def meets(
     )
 
 
-def changes_in(core: CoalitionCore, old: Lists | None, new: Lists | None) -> CodeChanges | None:
+def changes_in(
+    core: CoalitionCore, old: FileListsByDigest | None, new: FileListsByDigest | None
+) -> CodeChanges | None:
     """The paths in which two sources differ; None if the lists of one are unknown."""
     if old is None or new is None:
         return None
@@ -158,7 +164,7 @@ def _review_phrase(row: CodeStatement) -> str:
 
 
 @dataclass(frozen=True)
-class Code:
+class CodeReviewState:
     """The code of one asset.
 
     Attributes:
@@ -170,10 +176,10 @@ class Code:
     asset: str
     source: bytes | None
     intent: VerifiedRecord[Intent] | None = None
-    given: Lists | None = None
+    given: FileListsByDigest | None = None
 
     @cached_property
-    def lists(self) -> Lists | None:
+    def lists(self) -> FileListsByDigest | None:
         return self.given or lists_kept(self.core, self.asset, self.source or b"")
 
     @cached_property
@@ -188,18 +194,18 @@ class Code:
         return [
             SignedStatement(record, chain)
             for record, chain in chains
-            if isinstance(chain, Chain) and self._covers(chain)
+            if isinstance(chain, CredentialChain) and self._covers(chain)
         ]
 
     @cached_property
-    def _requester(self) -> Chain | None:
+    def _requester(self) -> CredentialChain | None:
         links = chain_of(self.intent.body.credential, self.core.holdings) if self.intent is not None else []
-        return Chain(tuple(links)) if links else None
+        return CredentialChain(tuple(links)) if links else None
 
-    def _covers(self, chain: Chain) -> bool:
+    def _covers(self, chain: CredentialChain) -> bool:
         return any(pattern_matches(glob, name) for glob in chain.own.assets for name in names_of(self.asset))
 
-    def problem(self, chain: Chain, claim: str = REVIEWED) -> str:
+    def problem(self, chain: CredentialChain, claim: str = REVIEWED) -> str:
         """The reason why a statement under a chain does not count for this code; empty if it counts."""
         credential, intent = chain.own, self.intent
         if not self._covers(chain):
@@ -214,23 +220,23 @@ class Code:
         first = findings[0]
         return cause_sentence(first.cause.code, first.cause.parameters) if first and all(findings) else ""
 
-    def helps(self, chain: Chain, need: TermForm) -> bool:
+    def helps(self, chain: CredentialChain, need: CodedReason) -> bool:
         """Whether a review under a chain would count, and meet a need."""
         fits = meets(self.core, chain.links[0].member, chain.classes, need, by_person=is_person(chain))
         return fits and not self.problem(chain)
 
-    def _fits(self, row: CodeStatement, need: TermForm | None) -> bool:
+    def _fits(self, row: CodeStatement, need: CodedReason | None) -> bool:
         by_person = row["kind"] == "person"
         return row["claim"] == REVIEWED and (
             need is None or meets(self.core, row["member"], row["classes"], need, by_person=by_person)
         )
 
-    def _last_review(self, need: TermForm | None) -> tuple[CodeStatement | None, CodeChanges | None]:
+    def _last_review(self, need: CodedReason | None) -> tuple[CodeStatement | None, CodeChanges | None]:
         """The last review of other code of the asset that counts or has ended, and the changes since."""
         core = self.core
         if self.intent is not None and self.intent.body.run.orchestrator == ORCHESTRATOR:
             return None, None
-        kept = {entry.source: entry.at for entry in core.store.every(KeptSource, self.asset)}
+        kept = {entry.source: entry.at for entry in core.store.every(AssetSourceRow, self.asset)}
         records = [statement for source in kept for statement in statements_about(core, source)]
         records += statements_for(core, self.asset, EARLIER_MAX)
         records.sort(key=lambda r: (r.header.at, max(kept.get(s, 0) for s in r.header.subject)), reverse=True)
@@ -238,26 +244,30 @@ class Code:
             sources = record.header.subject
             if self.source in sources or not covers(record.body, self.asset):
                 continue
-            olds = [Code(core, self.asset, source) for source in sources if source in kept]
+            olds = [CodeReviewState(core, self.asset, source) for source in sources if source in kept]
             chain = _state_and_chain(core, record)[1]
-            old = olds[0] if olds else Code(core, self.asset, sources[0])
-            row = statement_row(core, record, old.problem(chain) if isinstance(chain, Chain) else "")
+            old = olds[0] if olds else CodeReviewState(core, self.asset, sources[0])
+            row = statement_row(
+                core, record, old.problem(chain) if isinstance(chain, CredentialChain) else ""
+            )
             if row["state"] in ("counts", "ended") and self._fits(row, need):
                 known = filter(None, (changes_in(core, code.lists, self.lists) for code in olds))
                 return row, min(known, key=lambda changes: len(changes_text(changes)), default=None)
         return None, None
 
-    def shown(self, need: TermForm | None = None) -> AssetCode:
+    def shown(self, need: CodedReason | None = None) -> AssetCode:
         """The code for people. With a need, the sentence and the last review are about reviews that meet it."""
         problems: dict[bytes, str] = {}
         for record in self.held:
             chain = _state_and_chain(self.core, record)[1]
-            problems[record.id] = self.problem(chain, record.body.claim) if isinstance(chain, Chain) else ""
+            problems[record.id] = (
+                self.problem(chain, record.body.claim) if isinstance(chain, CredentialChain) else ""
+            )
         rows = [statement_row(self.core, record, problems[record.id]) for record in self.held]
         valid = [signed for signed in self.signed if not problems[signed.record.id]]
         authorships = tuple(signed for signed in valid if signed.is_authorship)
         writer = self.core.holdings.epoch.writer_of(self.asset) or ""
-        facts = CountedStatements(
+        facts = ValidCodeStatements(
             writer, authorships, tuple(signed for signed in valid if not signed.is_authorship)
         ).facts()
         earlier, changes = self._last_review(need) if self.source is not None else (None, None)
@@ -280,7 +290,7 @@ class Code:
         review: CodeStatement | None,
         earlier: CodeStatement | None,
         changes: CodeChanges | None,
-        need: TermForm | None,
+        need: CodedReason | None,
     ) -> str:
         if self.source is None:
             return "the request has no code digest, so no review can apply to it"
@@ -299,12 +309,12 @@ class Code:
 
 def code_of_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
     sources = {group.asset: group.source for group in intent.body.classes}
-    return [Code(core, asset, source, intent).shown() for asset, source in sources.items()]
+    return [CodeReviewState(core, asset, source, intent).shown() for asset, source in sources.items()]
 
 
 def reviews_lacking(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], judgements: Sequence[ClassJudgement] = ()
-) -> list[tuple[ItemClass, TermForm]]:
+    core: CoalitionCore, intent: VerifiedRecord[Intent], judgements: Sequence[GroupEvaluation] = ()
+) -> list[tuple[PartitionGroup, CodedReason]]:
     """The classes of an intent that need a review, each with that need: by some judgements, or by the own vote."""
     vote = None if judgements else own_vote(core, intent.id)
     judged = zip(intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False)
@@ -312,9 +322,9 @@ def reviews_lacking(
     return [(group, need_form(need)) for group, need in needs if need.code == CODE_REVIEW]
 
 
-def left_unreviewed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, TermForm]:
+def left_unreviewed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, CodedReason]:
     """The assets that a permit has left out for a review, until they have that review or another request."""
-    unreviewed: dict[str, TermForm] = {}
+    unreviewed: dict[str, CodedReason] = {}
     at, realm = intent.header.at, intent.header.realm
     under_way = (tracked.intent for tracked in core.requester.under_way() if tracked.standing in UNDECIDED)
     in_realm = (other.body for other in under_way if other.header.realm == realm)
@@ -326,7 +336,7 @@ def left_unreviewed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict
         others = (other for other in core.holdings.get_all(asked, Intent) if other.header.realm == realm)
         if any(other.header.at > at or is_open(core, other) for other in others):
             continue
-        code = Code(core, group.asset, group.source, intent)
+        code = CodeReviewState(core, group.asset, group.source, intent)
         reviewers = (signed.chain for signed in code.signed if not signed.is_authorship)
         if not any(
             code.helps(chain, need) for chain in reviewers if is_person(chain) or "class" in need.parameters
@@ -338,8 +348,9 @@ def left_unreviewed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict
 def review_helps(core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
     """Whether a review under a credential would meet a need of an intent."""
     chain = chain_now(core, credential)
-    return isinstance(chain, Chain) and any(
-        group.source is not None and Code(core, group.asset, group.source, intent).helps(chain, need)
+    return isinstance(chain, CredentialChain) and any(
+        group.source is not None
+        and CodeReviewState(core, group.asset, group.source, intent).helps(chain, need)
         for group, need in reviews_lacking(core, intent)
     )
 
@@ -347,10 +358,10 @@ def review_helps(core: CoalitionCore, intent: VerifiedRecord[Intent], credential
 def detailed_needs(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
-    needs: Iterable[TermForm],
-    judgements: Sequence[ClassJudgement] = (),
+    needs: Iterable[CodedReason],
+    judgements: Sequence[GroupEvaluation] = (),
     asset: str = "",
-) -> list[TermForm]:
+) -> list[CodedReason]:
     """The same needs. The need of a review also says what has changed, who can review, and by which command.
 
     Args:
@@ -366,14 +377,16 @@ def detailed_needs(
 def _detailed_need(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
-    need: TermForm,
-    judgements: Sequence[ClassJudgement],
+    need: CodedReason,
+    judgements: Sequence[GroupEvaluation],
     only: str,
-) -> TermForm:
+) -> CodedReason:
     lacking = [group for group in intent.body.classes if group.asset == only]
     lacking = lacking or [group for group, lack in reviews_lacking(core, intent, judgements) if lack == need]
     sources = {group.asset: group.source for group in lacking or intent.body.classes}
-    codes = [Code(core, asset, source, intent) for asset, source in sources.items()][:ASSETS_TOLD_MAX]
+    codes = [CodeReviewState(core, asset, source, intent) for asset, source in sources.items()][
+        :ASSETS_TOLD_MAX
+    ]
     if all(code.source is None for code in codes):
         unknown = "a dry run has no access to the code; to see its reviews, run `comity code show ASSET`"
         why = unknown if judgements else codes[0].shown()["said"]
@@ -383,11 +396,11 @@ def _detailed_need(
     if len(sources) > len(codes):
         sentences.append(f"{len(sources) - len(codes)} more assets")
     held = (record for record in core.holdings.every(Credential) if "approve" in record.body.actions)
-    chains = (chain for record in held if isinstance(chain := chain_now(core, record.id), Chain))
+    chains = (chain for record in held if isinstance(chain := chain_now(core, record.id), CredentialChain))
     able = (chain for chain in chains if is_person(chain) or "class" in need.parameters)
     people = sorted({chain.subject for chain in able if any(code.helps(chain, need) for code in codes)})
     is_named = judgements or (len(sources) == 1 and intent.body.run.orchestrator != ORCHESTRATOR)
-    parameters: dict[str, ParameterForm] = {
+    parameters: dict[str, ParameterValue] = {
         **need.parameters,
         "review": assets_as_written(codes[0].asset) if is_named else intent.id.hex()[:16],
         "reviewers": ",".join(people[:PATHS_MAX]),

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from comity.attestation.evaluation.claims import PermittedClass, permitted_classes
+from comity.attestation.evaluation.claims import PermittedGroup, permitted_classes
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import EVERY, Label, naming, plain_keys, unpacked
 from comity.attestation.evaluation.owners import transitions_for
@@ -22,7 +22,7 @@ from comity.node.derived_state.record_limits import upgrade_hint
 from comity.node.derived_state.sealing import inputs_permitted
 from comity.node.derived_state.step_responses import tracked_intent
 from comity.node.derived_state.undeclared_columns import classes_of_version
-from comity.protocol.bodies.execution import Ask, Intent, Permit, Transition
+from comity.protocol.bodies.execution import Intent, Permit, Transition, VoteRequest
 from comity.protocol.decision_inputs.column_classes import column_key, keys_of
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, columns_of
@@ -72,7 +72,7 @@ def _may_have(asset: str, columns: Sequence[str], compared: ComparedClass) -> bo
 
 
 def _compared_classes(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedClass
+    core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedGroup
 ) -> Iterator[ComparedClass]:
     governance, asset = governance_in(core), output.group.asset
     upgrade = upgrade_hint(core.name) if governance.edition < Edition.FIFTH else ""
@@ -94,7 +94,7 @@ def _compared_classes(
 
 
 def _classes_read(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedClass
+    core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedGroup
 ) -> dict[Label, dict[str, set[bytes]]]:
     """For each class that would follow a declared source: the keys of its columns, by input."""
     governance, asset = governance_in(core), output.group.asset
@@ -118,7 +118,9 @@ def _waiving_owners(
     core: CoalitionCore, governance: Governance, intent: Intent, permit: Permit, asset: str
 ) -> set[str]:
     """The owners who have waived their consent right over an output. No class follows from their data."""
-    relied = (record for ask in core.holdings.get_all([permit.ask], Ask) for record in ask.body.relied)
+    relied = (
+        record for ask in core.holdings.get_all([permit.ask], VoteRequest) for record in ask.body.relied
+    )
     transitions = {record.id: record for record in core.holdings.get_all(list(relied), Transition)}
     in_force = transitions_for(asset, intent.purpose, transitions, governance.epoch, permit.t)
     return {record.member for record in in_force if record.body.type == "release"}

@@ -14,8 +14,8 @@ from typing import Final
 
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.node.client.json_values import plain_term
-from comity.node.client.responses import DeclinedApproval, KnownOfIntent, Term
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.responses import DeclinedApproval, IntentVotesAndDeclines, ReasonEntry
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import author_of, classes_held, statements_by_person, why_not_counted
 from comity.node.derived_state.cause_display import with_modes
@@ -82,31 +82,31 @@ def _row(core: CoalitionCore, records: list[VerifiedRecord[Observation]]) -> Dec
     }
 
 
-def declined_causes(rows: Iterable[DeclinedApproval]) -> list[TermForm]:
+def declined_causes(rows: Iterable[DeclinedApproval]) -> list[CodedReason]:
     """The rows of `declined` as causes, each with a sentence for people."""
     return list(map(_cause, rows))
 
 
-def _cause(row: DeclinedApproval) -> TermForm:
+def _cause(row: DeclinedApproval) -> CodedReason:
     subject, classes, member, reason = row["by"], ", ".join(row["classes"]), row["member"], row["reason"]
     # The author may have written anything as the reason. The quotes show where it ends.
     why = named(reason) if reason else "no reason was given"
-    return TermForm(
+    return CodedReason(
         "approval_declined",
         {"subject": subject, "class": classes, "member": member, "reason": reason},
         message=f"declined by {subject} ({classes} at {member}): {why}",
     )
 
 
-def partner_intent_view(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> KnownOfIntent:
+def partner_intent_view(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> IntentVotesAndDeclines:
     """A partner's intent as `partner_view` shows it, and the people who declined to approve it."""
     known = partner_view(core, intent)
     rows = declined(core, intent, classes_wanted(known["needs"]))
     causes = [*known["causes"], *with_modes(core, declined_causes(rows))]
-    needs = detailed_needs(core, intent, (TermForm(**need) for need in known["needs"]))
+    needs = detailed_needs(core, intent, (CodedReason(**need) for need in known["needs"]))
     return {**known, "causes": causes, "needs": list(map(plain_term, needs)), "declined": rows}
 
 
-def classes_wanted(needs: Iterable[Term]) -> frozenset[str]:
+def classes_wanted(needs: Iterable[ReasonEntry]) -> frozenset[str]:
     """The authority classes whose approval is missing, taken from the needs that views show."""
     return frozenset(str(need["parameters"].get("class")) for need in needs if need["code"] == "approval")

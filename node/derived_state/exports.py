@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from comity.attestation.evaluation.claims import PermittedClass, columns_outside, read_version
+from comity.attestation.evaluation.claims import PermittedGroup, columns_outside, read_version
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import unpacked
 from comity.attestation.policy.exports import lines_of
@@ -19,7 +19,7 @@ from comity.node.derived_state.export_entries import has_wildcard
 from comity.node.derived_state.returned_columns import columns_with_shape
 from comity.node.derived_state.shares import sharing_coalitions
 from comity.node.messages.escaping import word
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import PERSONAL, column_key, names_among
 from comity.protocol.decision_inputs.extracts import source_of
@@ -95,7 +95,7 @@ def review_command(core: CoalitionCore) -> str:
     return REVIEW if core.is_alone else f"{REVIEW} --coalition {word(core.name)}"
 
 
-def terms_of(permitted: PermittedClass, governance: Governance | None) -> ExportTerms | None:
+def terms_of(permitted: PermittedGroup, governance: Governance | None) -> ExportTerms | None:
     """The terms of an output under its claim; None if it is no export. Without the governance, only its list counts."""
     group = permitted.group
     kind = kind_in(governance, group.asset) if governance is not None else None
@@ -128,7 +128,7 @@ def terms_of(permitted: PermittedClass, governance: Governance | None) -> Export
     )
 
 
-def _personal_columns(permitted: PermittedClass, governance: Governance) -> dict[str, str]:
+def _personal_columns(permitted: PermittedGroup, governance: Governance) -> dict[str, str]:
     """The listed columns that a claim withholds, and that its state names as personal for that reason."""
     classed = unpacked(governance, permitted.claim.state.column_classes)
     origins = {
@@ -190,7 +190,7 @@ def strictest(terms: Sequence[ExportTerms]) -> ExportTerms | None:
     )
 
 
-def closed_among(inputs: Iterable[tuple[CoalitionCore, VerifiedRecord[Actuation]]]) -> list[str]:
+def closed_among(inputs: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]) -> list[str]:
     """The assets of which each version among some inputs was made under a list of columns, in any coalition."""
     closed, others = set[str](), set[str]()
     for holder, version in inputs:

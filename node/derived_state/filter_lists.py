@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from comity.node.client.problems import Refused, first_of
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.problems import RequestRefusedError, first_of
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import newest_heads
 from comity.node.derived_state.assets import asset_id, named_here
 from comity.node.derived_state.unconfirmed_restore import restore_refusal
 from comity.node.derived_state.versions import was_in_audit_mode
 from comity.node.messages.escaping import word
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import LISTS
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
@@ -37,7 +37,7 @@ def applied_to(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Oblig
     return [term for state in states if core.identity.member in state.owners for term in state.restrictions]
 
 
-def lists_named(core: CoalitionCore, obligations: Iterable[Obligation | TermForm]) -> set[str]:
+def lists_named(core: CoalitionCore, obligations: Iterable[Obligation | CodedReason]) -> set[str]:
     return {asset_id(core, str(term.parameters.get("list"))) for term in obligations if term.code in LISTS}
 
 
@@ -53,13 +53,13 @@ def unrecorded(core: CoalitionCore, lists: Iterable[str], realm: str) -> list[st
 
 def newest_list(
     core: CoalitionCore, name: str, realm: str
-) -> list[tuple[CoalitionCore, VerifiedRecord[Actuation]]]:
+) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
     """The records of the newest version of a list, each with its coalition."""
     heads = newest_heads(core.coalitions, asset_id(core, name), "", realm)
     return [
         (holder, version)
         for holder, head in heads.items()
-        for version in holder.holdings.get_all([head], Actuation)
+        for version in holder.holdings.get_all([head], MaterializationRecord)
     ]
 
 
@@ -76,7 +76,9 @@ def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> No
             " recorded."
         )
         first = f"run `comity audit-mode end {word(name)}`, then " if is_on else ""
-        raise Refused("input_without_lineage", message, 409, f"To fix this, {first}materialize {name} again.")
+        raise RequestRefusedError(
+            "input_without_lineage", message, 409, f"To fix this, {first}materialize {name} again."
+        )
     restore = core.restored.unconfirmed()
     if restore is None:
         return

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.store.queries import Store
 from comity.node.store.rows import RunRow
@@ -36,7 +36,7 @@ class HeldStep:
     intent: str
     assets: list[dict[str, Any]] = field(default_factory=list[dict[str, Any]])
     outcome: str = ""
-    causes: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
     lacks: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
     realm: str = PRODUCTION
     purpose: str = ""

@@ -11,10 +11,10 @@ import base64
 from collections.abc import Iterable
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
+from comity.attestation.authority.credentials import CredentialChain, bound_problem, read_chain
 from comity.attestation.authority.findings import Finding
 from comity.attestation.state_machines.supporting_records import chain_of
-from comity.node.client.responses import Term
+from comity.node.client.responses import ReasonEntry
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.derived_state.approvers import credentials_for
@@ -35,7 +35,9 @@ ASSETS_MAX: Final = 256
 """Assets that a ticket can name (docs/spec/execution.md)."""
 
 
-def signable(core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterable[Term], public: str) -> Json:
+def signable(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterable[ReasonEntry], public: str
+) -> Json:
     """The held run that waits for an intent and for somebody's name, and the credentials of a key that may sign it.
 
     None if no run waits for that. Each credential has `why`, which is empty if its holder can sign.
@@ -89,7 +91,7 @@ def why_refused(core: CoalitionCore, held: HeldRun, credential: VerifiedRecord[C
         return "the credential, or one that it was delegated from, was revoked"
     relied = {link.id: link for link in links}
     chain = read_chain(credential.id, relied, governance.epoch, governance.taxonomy, core.clock.now())
-    if not isinstance(chain, Chain):
+    if not isinstance(chain, CredentialChain):
         return _sentence(chain)
     realm = realm_under(credential.body)
     for intent in _intents(core, held):

@@ -12,13 +12,21 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client.json_values import plain_term
-from comity.node.client.responses import IntentInput, IntentStanding, IntentVotes
+from comity.node.client.responses import IntentInput, IntentStatus, IntentVotes
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import has_newer_inputs
 from comity.node.derived_state.cause_display import causes_shown, with_modes
 from comity.node.derived_state.revocations import state_of
 from comity.node.messages.coded_reasons import need_form
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit, Refusal, Start, Vote
+from comity.protocol.bodies.execution import (
+    Intent,
+    MaterializationRecord,
+    PartitionGroup,
+    Permit,
+    Refusal,
+    Start,
+    Vote,
+)
 from comity.protocol.bodies.outcome import Cause, Need, union
 from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.kinds import KIND_OF
@@ -29,7 +37,7 @@ SEEN: Final = "seen"
 WITHDRAWN: Final = "withdrawn"
 
 
-def standing_of(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentStanding:
+def standing_of(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentStatus:
     """The standing of an intent: as this node pursues it, else by the newest decision that is held, else `seen`.
 
     An intent is `withdrawn` if its organization took it back before a decision. Open intents of a former member are
@@ -41,7 +49,7 @@ def standing_of(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSt
         return "deferred" if has_left and tracked.standing in UNDECIDED else tracked.standing
     row = core.store.intent(record.id)
     if row is not None:
-        return cast("IntentStanding", row.status)
+        return cast("IntentStatus", row.status)
     decision = newest_decision(core, record)
     if decision is None:
         return WITHDRAWN if state_of(core, record) == "revoked" else SEEN
@@ -118,7 +126,7 @@ def inputs_shown(core: CoalitionCore, intent: Intent, most: int | None = None) -
 
 
 def _input_shown(core: CoalitionCore, record_id: bytes) -> IntentInput:
-    version = core.holdings.get(record_id, Actuation)
+    version = core.holdings.get(record_id, MaterializationRecord)
     if version is None:
         return {"held": False}
     state = version.header.governance
@@ -170,8 +178,11 @@ def data_classes_of(
     return by_asset
 
 
-def _classes_of_inputs(core: CoalitionCore, group: ItemClass) -> set[str]:
-    states = (version.header.governance for version in core.holdings.get_all(group.all_inputs(), Actuation))
+def _classes_of_inputs(core: CoalitionCore, group: PartitionGroup) -> set[str]:
+    states = (
+        version.header.governance
+        for version in core.holdings.get_all(group.all_inputs(), MaterializationRecord)
+    )
     return {name for state in states if state is not None for name in state.data_classes}
 
 
@@ -227,6 +238,6 @@ def is_outdated(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
             return False
         permits = core.store.about(intent.id, "permit", member=intent.member)
         work = (record for permit in permits for record in core.holdings.under(permit.id))
-        if any(isinstance(record.body, Start | Actuation) for record in work):
+        if any(isinstance(record.body, Start | MaterializationRecord) for record in work):
             return False
     return has_newer_inputs(core, intent)

@@ -14,7 +14,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord
 
 T = TypeVar("T")
-Dated = TypeVar("Dated", bound=SignedRecord | AnyRecord)
+RecordT = TypeVar("RecordT", bound=SignedRecord | AnyRecord)
 
 
 def fair_share(candidates: Iterable[T], member_of: Callable[[T], str], most: int) -> list[T]:
@@ -29,7 +29,7 @@ def fair_share(candidates: Iterable[T], member_of: Callable[[T], str], most: int
     return [candidate for _, candidate in turns[:most]]
 
 
-def newest_of_each(records: Iterable[Dated], most: int) -> list[Dated]:
+def newest_of_each(records: Iterable[RecordT], most: int) -> list[RecordT]:
     """The newest records of every member in fair shares, at most `most` of them, the newest of all first."""
     chosen = fair_share(sorted(records, key=age_of, reverse=True), lambda record: record.header.member, most)
     return sorted(chosen, key=age_of, reverse=True)

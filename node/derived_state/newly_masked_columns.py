@@ -10,9 +10,9 @@ import re
 from typing import Final
 
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.stricter_policies import stricter_since
-from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
 from comity.protocol.serialization.name_escaping import column_as_written
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -22,7 +22,7 @@ _OF_LINE: Final = re.compile(r":\d+ (?:masks|pseudonymizes|generalizes) ")
 
 
 def columns_replaced(
-    holdings: Holdings, governance: Governance, version: VerifiedRecord[Actuation]
+    holdings: RecordSet, governance: Governance, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[str, ...]:
     """The columns of a version that lack a replacement of today's rules, if a policy of its asset has such lines."""
     policies = (bundle.policy for bundle in governance.bundles if bundle.rule_for(version.body.asset))

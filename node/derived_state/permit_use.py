@@ -9,27 +9,27 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from comity.attestation.evaluation.adverse import weigh_adverse
-from comity.attestation.evaluation.claims import PermittedItem
-from comity.attestation.evaluation.evaluation_context import Case, Fault
+from comity.attestation.evaluation.claims import PermittedPartition
+from comity.attestation.evaluation.evaluation_context import EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.evaluation.lineage import lacks_signature
 from comity.attestation.state_machines.evaluation_context import build_case
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.vote_request_records import has_approval_set_aside
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import replaced
 from comity.node.derived_state.intent_status import newest_decision
 from comity.protocol.bodies.execution import (
-    Actuation,
-    Ask,
-    ClassJudgement,
+    GroupEvaluation,
     Intent,
+    MaterializationRecord,
     Observation,
     Permit,
     Start,
     Verification,
     Vote,
+    VoteRequest,
 )
 from comity.protocol.decision_inputs.column_classes import keys_of_name
 from comity.protocol.decision_inputs.record_dependencies import relied_on
@@ -37,7 +37,7 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is
 
 
 def is_spoken_against(
-    holdings: Holdings, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
+    holdings: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
 ) -> bool:
     """Whether records that the voters did not know speak against a permit, and change what it permits.
 
@@ -47,12 +47,12 @@ def is_spoken_against(
     Raises:
         Refused: `not_permitted`, `governance_missing`: records that are needed for the answer are missing here.
     """
-    ask = holdings.get(permit.body.ask, Ask)
+    ask = holdings.get(permit.body.ask, VoteRequest)
     if ask is None:
-        raise Refused("not_permitted", "The vote request for this permit is missing.")
+        raise RequestRefusedError("not_permitted", "The vote request for this permit is missing.")
     governance = holdings.governance()
     if governance is None:
-        raise Refused(
+        raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
         )
     relied, _ = relied_on(ask.body, intent, holdings.get)
@@ -73,7 +73,7 @@ def is_spoken_against(
     if words == words_known:
         return False
     before, now = judge(known), judge(case)
-    if isinstance(before, Fault) or isinstance(now, Fault):
+    if isinstance(before, EvaluationFault) or isinstance(now, EvaluationFault):
         return True
     permitted = [claim.index for claim in permit.body.claims]
     return any(_permit_terms(before.classes[i]) != _permit_terms(now.classes[i]) for i in permitted)
@@ -88,16 +88,18 @@ def unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Verifi
     return None if any(isinstance(r.body, Start) and r.member == permit.member for r in about) else permit
 
 
-def require_within(made: Actuation, permitted: PermittedItem) -> None:
+def require_within(made: MaterializationRecord, permitted: PermittedPartition) -> None:
     """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
     if beyond := permitted.columns_beyond(made.content.columns):
-        raise Refused("column_not_permitted", f"The permit does not allow the column {beyond[0]}.")
+        raise RequestRefusedError(
+            "column_not_permitted", f"The permit does not allow the column {beyond[0]}."
+        )
     # A step of an earlier release knows no wildcards, and other members compare exact names only.
     withheld = permitted.keys_withheld()
     for name in made.content.columns:
         if withheld and not withheld.isdisjoint(keys_of_name(name)) and permitted.classes_withholding(name):
             hint = "Upgrade Comity in the environment where the step runs."
-            raise Refused(
+            raise RequestRefusedError(
                 "column_not_permitted",
                 f"The column {name} is withheld by a wildcard in the policy, but the step's output still"
                 " contains it.",
@@ -108,7 +110,7 @@ def require_within(made: Actuation, permitted: PermittedItem) -> None:
             f"{made.asset} was not signed by the process that was attested for tier"
             f" {permitted.claim.state.tier}."
         )
-        raise Refused(
+        raise RequestRefusedError(
             "output_unsigned",
             message,
             hint=(
@@ -132,9 +134,9 @@ def require_free_slot(
             item = group.items[index]
             before = replaced(core, asset, partition, intent.header.realm).get(partition)
             if before != item.previous:
-                newest = core.holdings.get(before, Actuation)
+                newest = core.holdings.get(before, MaterializationRecord)
                 generation = newest.body.generation if newest is not None else 0
-                raise Refused(
+                raise RequestRefusedError(
                     "slot_taken",
                     f"The latest version of {asset} changed to generation {generation} after this step was"
                     " submitted. A generation is a version's sequence number.",
@@ -147,7 +149,7 @@ def require_free_slot(
                     f"Generation {item.generation} of {asset} already exists but is not recognized as the"
                     " latest version."
                 )
-                raise Refused(
+                raise RequestRefusedError(
                     "slot_taken",
                     what,
                     hint=(
@@ -161,18 +163,18 @@ def promoted_partitions(about: Iterable[AnyRecord], permit: bytes, asset: str) -
     return {
         r.body.partition
         for r in about
-        if isinstance(r.body, Actuation)
+        if isinstance(r.body, MaterializationRecord)
         and (r.body.permit, r.body.asset) == (permit, asset)
         and r.header.outcome == "promoted"
     }
 
 
-def _permit_terms(judgement: ClassJudgement) -> tuple[object, ...]:
+def _permit_terms(judgement: GroupEvaluation) -> tuple[object, ...]:
     outcome = judgement.outcome
     return outcome.mode, outcome.extent, outcome.obligations, judgement.live
 
 
-def _effects(case: Case) -> tuple[tuple[object, ...], frozenset[bytes]]:
+def _effects(case: EvaluationContext) -> tuple[tuple[object, ...], frozenset[bytes]]:
     """The effects of the candidates on the records relied on, and the statements among these that they strike.
 
     The effects do not depend on who says it. Statements are observations and verifications.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
+from comity.attestation.authority.credentials import CredentialChain, bound_problem, read_chain
 from comity.attestation.state_machines.pooling import QuestionRecord, offers_of, tables_in_force, why_ended
 from comity.attestation.state_machines.supporting_records import chain_of
 from comity.node.core.core import CoalitionCore
@@ -16,7 +16,7 @@ from comity.node.derived_state.results import VersionRecord, versions_in
 from comity.node.derived_state.revocations import state_of
 from comity.node.messages.coded_reasons import cause_form
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.pooling.records import ANSWERS, POOLED, QUESTION_S_MAX, Question, asset_of
+from comity.protocol.pooling.records import ANSWERS, POOLED, QUESTION_S_MAX, PooledQuery, asset_of
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
@@ -27,7 +27,7 @@ def questions(core: CoalitionCore, *, since: int = 0, asker: str | None = None) 
         "question", coalition=core.coalition, member=asker, since=since, before=before
     ):
         before = page[-1].header.at, page[-1].id
-        yield from core.holdings.get_all((record.id for record in page), Question)
+        yield from core.holdings.get_all((record.id for record in page), PooledQuery)
 
 
 def own_asset(core: CoalitionCore, question: QuestionRecord, kind: str) -> str:
@@ -80,7 +80,7 @@ def _credential_problem(core: CoalitionCore, question: QuestionRecord) -> str:
     body, governance = question.body, governance_in(core)
     links = {link.id: link for link in chain_of(body.credential, core.holdings)}
     chain = read_chain(body.credential, links, governance.epoch, governance.taxonomy, core.clock.now())
-    if not isinstance(chain, Chain):
+    if not isinstance(chain, CredentialChain):
         return cause_form(chain.cause).in_words()
     if chain.links[0].member != question.member:
         return "the query uses another member's credential"

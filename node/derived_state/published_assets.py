@@ -15,7 +15,7 @@ from comity.node.messages.coded_reasons import governance_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.serialization.name_escaping import AssetName
@@ -51,7 +51,7 @@ def partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     for head in heads:
         newest = standing(core.holdings, head)
         stands = readable_head(core, newest) if newest is not None else head
-        version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+        version = core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
         if version is None or version.header.governance is None:
             continue
         codes = {finding.cause.code for finding in findings_against(core, version)}
@@ -98,7 +98,7 @@ def _partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
     return chosen, omitted
 
 
-def _partner_asset(version: VerifiedRecord[Actuation], state: GovernanceState) -> PartnerAsset:
+def _partner_asset(version: VerifiedRecord[MaterializationRecord], state: GovernanceState) -> PartnerAsset:
     body = version.body
     return PartnerAsset(
         asset=body.asset,

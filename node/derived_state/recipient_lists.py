@@ -13,7 +13,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_into, lost_origin
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.versions import with_twins
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 from comity.protocol.decision_inputs.vouchers import stands_for
 from comity.protocol.serialization.identifiers import member_of
@@ -22,7 +22,7 @@ ANY_ASSET: Final = ""
 CACHED_VERSIONS_MAX: Final = 200_000
 """The most versions whose sources a coalition keeps in memory. Beyond that, they are traced again."""
 
-_HeldVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
+_CoalitionVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
 _Sources: TypeAlias = frozenset[tuple[str, str]]
 """Partners' assets in a version's lineage, as (writer, asset). `ANY_ASSET` marks lineage that cannot be traced."""
 
@@ -84,13 +84,13 @@ def _find_unknown_owners(core: CoalitionCore) -> set[str]:
     return core.holdings.epoch.members.keys() - current - {core.identity.member}
 
 
-def _trace_sources(newest: _HeldVersion) -> _Sources:
+def _trace_sources(newest: _CoalitionVersion) -> _Sources:
     """Collect the partners' assets that a version is derived from, visiting each ancestor once."""
     cache = newest[0].traced_sources
     if len(cache) > CACHED_VERSIONS_MAX:
         cache.clear()
     traced: dict[bytes, _Sources] = {}
-    expanded: dict[bytes, tuple[list[_HeldVersion], _Sources]] = {}
+    expanded: dict[bytes, tuple[list[_CoalitionVersion], _Sources]] = {}
     pending = [newest]
     while pending:
         core, version = held = pending.pop()
@@ -111,13 +111,13 @@ def _trace_sources(newest: _HeldVersion) -> _Sources:
     return traced[newest[1].id]
 
 
-def _find_parents(core: CoalitionCore, version: VersionRecord) -> tuple[list[_HeldVersion], _Sources]:
+def _find_parents(core: CoalitionCore, version: VersionRecord) -> tuple[list[_CoalitionVersion], _Sources]:
     """Return the versions whose data a version may contain, and placeholders for those whose records are missing."""
     body = version.body
     ids = set(body.inputs)
     if body.previous is not None and body.content.media_type.endswith(OLDER_ROWS):
         ids.add(body.previous)
-    parents = [(core, parent) for parent in core.holdings.get_all(sorted(ids), Actuation)]
+    parents = [(core, parent) for parent in core.holdings.get_all(sorted(ids), MaterializationRecord)]
     untraceable = set(_get_owners(version) if len(parents) < len(ids) else ())
     crossed = [core.coalitions.versions_in(slot) for _, slot in crossed_into(core, version)]
     parents += [records[0] for records in crossed if records]
@@ -146,7 +146,7 @@ def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sou
     """
     exempt = {version.member}
     for coalition, twin in with_twins(core, version) if inherited else ():
-        inputs = coalition.holdings.get_all(twin.body.inputs, Actuation)
+        inputs = coalition.holdings.get_all(twin.body.inputs, MaterializationRecord)
         owners_before = {owner for parent in inputs for owner in _get_owners(parent)}
         exempt |= owners_before.difference(_get_owners(twin))
     sources = {(writer, asset) for writer, asset in inherited if writer not in exempt}

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.messages.escaping import word
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.editions import BOUNDS, Edition, Excess, excess
+from comity.protocol.decision_inputs.editions import BOUNDS, Edition, LimitViolation, excess
 from comity.protocol.limits import ACTUATION_BYTES_MAX, BODY_BYTES_MAX
 from comity.protocol.serialization.encoding import encode
 
@@ -46,7 +46,7 @@ def require_bounds(intent: Intent, edition: Edition) -> None:
     """
     too_much = excess(intent, edition)
     if too_much is not None:
-        raise Refused(
+        raise RequestRefusedError(
             "intent_unwritable", f"The step is too large: {in_words(too_much)}.", 422, _hint(intent, edition)
         )
     longest = max(sum(len(name.encode()) + 3 for name in group.columns) for group in intent.classes)
@@ -60,10 +60,10 @@ def require_bounds(intent: Intent, edition: Edition) -> None:
                 f"The step is too large: {what} need {size:,} bytes in a record, but the limit is"
                 f" {most - _ROOM:,}."
             )
-            raise Refused("intent_unwritable", text, 422, _hint(intent, edition))
+            raise RequestRefusedError("intent_unwritable", text, 422, _hint(intent, edition))
 
 
-def in_words(excess: Excess) -> str:
+def in_words(excess: LimitViolation) -> str:
     """Say which limit an intent or a policy exceeds."""
     return _EXCESS_SENTENCES[excess.what].format(count=excess.count, most=excess.most)
 

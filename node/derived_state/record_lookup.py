@@ -6,7 +6,7 @@ import difflib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client.problems import Refused, first_of
+from comity.node.client.problems import RequestRefusedError, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.derived_state.assets import asset_id
@@ -16,7 +16,7 @@ from comity.protocol.serialization.identifiers import DIGEST_BYTES
 from comity.protocol.serialization.name_escaping import AssetName, asset_and_partition
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_responses import NamedRecord
+    from comity.node.client.governance_responses import RecordMatch
 ID_DIGITS_MIN: Final = 6
 """The shortest beginning of an id, in digits."""
 IDS_LISTED_MAX: Final = 8
@@ -32,7 +32,7 @@ def is_whole_id(text: str) -> bool:
     return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
 
 
-def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:
+def named_by_id(core: CoalitionCore, name: str) -> RecordMatch | None:
     """The record whose id begins with a text. None if the text cannot begin an id, or no record matches.
 
     Raises:
@@ -44,11 +44,11 @@ def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:
     if len(matches) > 1:
         kinds = ", ".join(sorted({record["kind"].replace("_", " ") for record in matches}))
         what = f"More than one record ID starts with {name}. Matching record kinds: {kinds}."
-        raise Refused("not_found", what, 404, "Provide more digits of the ID.")
+        raise RequestRefusedError("not_found", what, 404, "Provide more digits of the ID.")
     return matches[0] if matches else None
 
 
-def ids_from(core: CoalitionCore, beginning: str) -> list[NamedRecord]:
+def ids_from(core: CoalitionCore, beginning: str) -> list[RecordMatch]:
     """The records whose id begins with these digits, a few at most.
 
     Raises:
@@ -56,7 +56,7 @@ def ids_from(core: CoalitionCore, beginning: str) -> list[NamedRecord]:
     """
     digits = 2 * DIGEST_BYTES
     if not _is_id_prefix(beginning):
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"An ID has {digits} hex digits. Provide at least the first {ID_DIGITS_MIN}.", 422
         )
     first, last = (bytes.fromhex(beginning.ljust(digits, filler)) for filler in "0f")
@@ -93,14 +93,14 @@ def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> b
         return chosen[0].actuation
     if chosen:
         what = f"{asset} has {len(slots)} partitions on this node: {partitions_listed(slots)}"
-        raise Refused("partition_missing", what, 409, "Choose one with --partition KEY.")
+        raise RequestRefusedError("partition_missing", what, 409, "Choose one with --partition KEY.")
     if slots:
         what = f"This node has no record of partition {partition!r} of {asset}."
         hint = f"Known partitions: {partitions_listed(slots)}"
         if not any(slot.partition for slot in slots):
             hint = "The asset is not partitioned, so omit the partition."
-        raise Refused("not_found", what, 404, hint)
-    raise Refused(
+        raise RequestRefusedError("not_found", what, 404, hint)
+    raise RequestRefusedError(
         "not_found", f"This node has no materialization record for {asset}.", 404, _hint(core, name, asset)
     )
 

@@ -34,7 +34,7 @@ from comity.node.derived_state.versions import was_in_audit_mode, with_twins
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
-from comity.protocol.bodies.execution import Actuation, Ask, Observation, Permit
+from comity.protocol.bodies.execution import MaterializationRecord, Observation, Permit, VoteRequest
 from comity.protocol.bodies.governance import OwnerPolicy, Policy
 from comity.protocol.decision_inputs.value_obligations import LISTS
 from comity.protocol.pooling.records import Offer, is_answer
@@ -44,7 +44,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 WAITING_MAX: Final = 16
 """A version waits while it is one of so many newest of its partition: two weeks of nightly runs, on a bounded disk."""
 
-VersionRecord: TypeAlias = VerifiedRecord[Actuation]
+VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
 
 def own_slots(core: CoalitionCore) -> Iterator[Head]:
@@ -57,7 +57,7 @@ def own_slots(core: CoalitionCore) -> Iterator[Head]:
         return
     for domain in own.namespaces:
         for heads in heads_by_asset(core.store, filed_as(domain, usual_realm(core)), core.coalition):
-            version = core.holdings.get(heads[-1].actuation, Actuation)
+            version = core.holdings.get(heads[-1].actuation, MaterializationRecord)
             if version is None or version.header.governance is None:
                 continue
             if approvals_under(core.holdings, offer_behind(core.holdings, version)):
@@ -101,7 +101,7 @@ def sharing(
 
 def versions_in(core: CoalitionCore, head: Head) -> Iterator[VersionRecord]:
     """The versions of a slot, the newest first."""
-    newest = core.holdings.get(head.actuation, Actuation)
+    newest = core.holdings.get(head.actuation, MaterializationRecord)
     return chain([newest], versions_before(core.holdings, newest)) if newest is not None else iter(())
 
 
@@ -201,7 +201,7 @@ def _why_permit_outdated(core: CoalitionCore, version: VersionRecord) -> str:
     """A tainted input, a restore or a change of rules that outdates a version; empty if there is none."""
     holdings, state = core.holdings, version.header.governance
     permit = holdings.get(version.body.permit, Permit)
-    ask = holdings.get(permit.body.ask, Ask) if permit is not None else None
+    ask = holdings.get(permit.body.ask, VoteRequest) if permit is not None else None
     if permit is None or ask is None or state is None:
         return "this node does not have its permit"
     if is_wrong(holdings, version.id, core.clock.now()):
@@ -214,7 +214,9 @@ def _why_permit_outdated(core: CoalitionCore, version: VersionRecord) -> str:
     then, now = holdings.epochs[permit.body.epoch].body, holdings.epoch.body
     if (set(then.policies), then.taxonomy) != (set(now.policies), now.taxonomy):
         return f"the rules of {core.name} have changed since the permit was issued"
-    read = (source.header.governance for source in holdings.get_all(version.body.inputs, Actuation))
+    read = (
+        source.header.governance for source in holdings.get_all(version.body.inputs, MaterializationRecord)
+    )
     asked = {owner for above in read if above is not None for owner in above.owners}
     for rules in holdings.every(OwnerPolicy):
         is_new = rules.member in asked or rules.header.at > permit.body.t
@@ -235,7 +237,7 @@ def _why_list_outdates(
     todo, seen = [(version, _lists_applied(version) | of_extract)], set[bytes]()
     while todo:
         reader, names = todo.pop()
-        inputs = core.holdings.get_all(reader.body.inputs if names else (), Actuation)
+        inputs = core.holdings.get_all(reader.body.inputs if names else (), MaterializationRecord)
         for read in inputs:
             if applied := names & {read.body.asset, AssetName.of_id(read.body.asset).path}:
                 names = names - applied
@@ -275,7 +277,7 @@ def _newest_version(core: CoalitionCore, asset: str, realm: str) -> list[tuple[C
         (holder, version)
         for holder in core.coalitions.present()
         for head in standing_heads(holder, asset, "", realm)
-        if (version := holder.holdings.get(head.actuation, Actuation))
+        if (version := holder.holdings.get(head.actuation, MaterializationRecord))
     ]
     return sorted(versions, key=lambda pair: pair[1].body.generation)[-1:]
 

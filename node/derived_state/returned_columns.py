@@ -8,13 +8,13 @@ import msgspec
 
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.core.core import CoalitionCore
-from comity.node.store.state_rows import Returned
+from comity.node.store.state_rows import ReturnedColumnsRow
 
 SHAPE_ROWS_MIN: Final = 1_000
 """A shape from fewer rows is measured again in each run. With so few rows that costs next to nothing."""
 
 
-def note_in(row: Returned) -> ReturnedColumns:
+def note_in(row: ReturnedColumnsRow) -> ReturnedColumns:
     """The content of a row. A damaged note counts as an empty one, and the next run writes it again."""
     try:
         return msgspec.json.decode(row.note, type=ReturnedColumns)
@@ -24,13 +24,13 @@ def note_in(row: Returned) -> ReturnedColumns:
 
 def note_of(core: CoalitionCore, asset: str) -> ReturnedColumns | None:
     """The notes of all coalitions are in the store of the first."""
-    row = core.coalitions.first.store.find(Returned, core.identity.member, asset)
+    row = core.coalitions.first.store.find(ReturnedColumnsRow, core.identity.member, asset)
     return note_in(row) if row is not None else None
 
 
 def all_notes(core: CoalitionCore) -> dict[str, tuple[int, ReturnedColumns]]:
     """By whole asset id: the time of the note, and the note."""
-    rows = core.coalitions.first.store.every(Returned, core.identity.member)
+    rows = core.coalitions.first.store.every(ReturnedColumnsRow, core.identity.member)
     return {row.asset: (row.at, note_in(row)) for row in rows}
 
 

@@ -14,7 +14,7 @@ from comity.attestation.state_machines.acknowledger import acknowledging_members
 from comity.attestation.state_machines.supporting_records import chain_of
 from comity.node.client.json_values import plain
 from comity.node.core.core import CoalitionCore
-from comity.node.core.restored_credentials import TakenBack
+from comity.node.core.restored_credentials import RevocationStatus
 from comity.protocol.bodies.governance import Credential, Suspension
 from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     )
 
 
-def state_of(core: CoalitionCore, target: AnyRecord) -> TakenBack:
+def state_of(core: CoalitionCore, target: AnyRecord) -> RevocationStatus:
     """`revoked`, `suspended`, or empty if nobody who is allowed to has taken the record back.
 
     After a restore, a credential also has the state of its counterparts in the other coalitions.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from comity.attestation.evaluation.claims import PermittedClass, permitted_classes
+from comity.attestation.evaluation.claims import PermittedGroup, permitted_classes
 from comity.attestation.policy.releases import checks_versions, class_within
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import ADOPTION
@@ -56,7 +56,7 @@ def hides_discarded(step: Sequence[PermittedIntent], asset: str) -> bool:
     )
 
 
-def _outputs(step: Sequence[PermittedIntent]) -> Iterator[tuple[CoalitionCore, PermittedClass]]:
+def _outputs(step: Sequence[PermittedIntent]) -> Iterator[tuple[CoalitionCore, PermittedGroup]]:
     """The permitted outputs in each coalition; none before the fifth edition. An adoption writes nothing.
 
     A version has one digest in all coalitions. Those with partners decide, because their members see it.
@@ -70,17 +70,17 @@ def _outputs(step: Sequence[PermittedIntent]) -> Iterator[tuple[CoalitionCore, P
             yield from ((core, output) for output in permitted_classes(intent.body, permit.body.claims))
 
 
-def _is_sealed(core: CoalitionCore, output: PermittedClass) -> bool:
+def _is_sealed(core: CoalitionCore, output: PermittedGroup) -> bool:
     return seals(core, output.group.asset, output.claim.state)
 
 
-def _has_checked_class(core: CoalitionCore, output: PermittedClass) -> bool:
+def _has_checked_class(core: CoalitionCore, output: PermittedGroup) -> bool:
     releases = (release for bundle in core.policies for release in bundle.policy.releases)
     checked = [release.data_class for release in releases if release.each_version]
     return any(class_within(inner, outer) for outer in checked for inner in output.claim.state.data_classes)
 
 
-def _copy_waits(core: CoalitionCore, output: PermittedClass) -> bool:
+def _copy_waits(core: CoalitionCore, output: PermittedGroup) -> bool:
     policies = [bundle.policy for bundle in core.policies]
     named = {name for policy in policies for release in policy.releases for name in release.recipients}
     return any(checks_versions(policies, output.claim.state, name) for name in named - {core.identity.member})

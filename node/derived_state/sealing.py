@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from comity.attestation.authority.signing import ED25519, verify_signature
-from comity.attestation.evaluation.claims import PermittedClass, permitted_classes
+from comity.attestation.evaluation.claims import PermittedGroup, permitted_classes
 from comity.attestation.policy.releases import class_within
 from comity.node.client.key_transport import Recipient
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
 from comity.node.derived_state.assets import ADOPTION
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.versions import with_twins
-from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.bodies.outcome import indices_of
 from comity.protocol.decision_inputs.extracts import source_of
@@ -61,13 +61,13 @@ def with_same_bytes(core: CoalitionCore, version: VersionRecord) -> list[Version
     ids = (other for number in near for other in sorted(core.holdings.promoted_in((*slot, number))))
     return [
         other
-        for other in core.holdings.get_all(ids, Actuation)
+        for other in core.holdings.get_all(ids, MaterializationRecord)
         if (other.header.realm, other.body.content.digest) == (version.header.realm, body.content.digest)
         and other.id != version.id
     ]
 
 
-def sealed_outputs(core: CoalitionCore, intent: Intent, permit: Permit) -> list[PermittedClass]:
+def sealed_outputs(core: CoalitionCore, intent: Intent, permit: Permit) -> list[PermittedGroup]:
     """The permitted outputs to write sealed. An adoption writes nothing, and an extract is no version."""
     if (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return []
@@ -78,7 +78,7 @@ def sealed_outputs(core: CoalitionCore, intent: Intent, permit: Permit) -> list[
 def inputs_permitted(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
-    classes: Iterable[PermittedClass],
+    classes: Iterable[PermittedGroup],
     among: Iterable[bytes] | None = None,
 ) -> Iterator[tuple[CoalitionCore, VersionRecord]]:
     """The versions that some permitted outputs read, each with its coalition, also those that have crossed.
@@ -94,7 +94,7 @@ def inputs_permitted(
         origins.update(crossing.origin for crossing in permitted_class.group.crossings)
     if among is not None:
         ids.intersection_update(among)
-    yield from ((core, version) for version in core.holdings.get_all(sorted(ids), Actuation))
+    yield from ((core, version) for version in core.holdings.get_all(sorted(ids), MaterializationRecord))
     if origins:
         for origin, slots in crossed_by(core, intent.id).items():
             yield from (
@@ -102,13 +102,13 @@ def inputs_permitted(
             )
 
 
-def require_attested(classes: Iterable[PermittedClass], recipient: Recipient) -> None:
+def require_attested(classes: Iterable[PermittedGroup], recipient: Recipient) -> None:
     """Raises: Refused: `key_refused`: voters have attested a process, and it has not signed the recipient's key."""
     for key in {output.claim.state.context_key for output in classes} - {b""}:
         if not verify_signature(
             PublicKey(ED25519, key), recipient_statement(recipient.key), recipient.signature
         ):
-            raise Refused(
+            raise RequestRefusedError(
                 "key_refused",
                 "Keys are provided only to the process that was attested for this permit. That process did"
                 " not sign this request for decryption keys.",

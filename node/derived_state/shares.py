@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 
 PARQUET: Final = "application/vnd.apache.parquet"
 _FILE_TYPES: Final = (PARQUET, "text/csv")
@@ -37,7 +37,7 @@ def newest_generation(core: CoalitionCore, asset: str, partition: str) -> int:
     return max((head.generation for some in heads for head in some), default=0)
 
 
-def file_type_of(version: Actuation) -> str:
+def file_type_of(version: MaterializationRecord) -> str:
     """The media type of the file in which a version can travel; empty if its record names no such file."""
     if version.shared is not None:
         return PARQUET
@@ -46,7 +46,7 @@ def file_type_of(version: Actuation) -> str:
     return version.content.media_type if version.content.media_type in _FILE_TYPES else ""
 
 
-def file_missing(version: Actuation) -> TermForm:
+def file_missing(version: MaterializationRecord) -> CodedReason:
     """Why the node has no file of a version that it has just recorded."""
     text = (
         f"the node did not receive a file for {version.asset}. A table can be shared only if a step returns"
@@ -54,4 +54,4 @@ def file_missing(version: Actuation) -> TermForm:
         f" tables, and appends, {RETURN_A_TABLE}. Attested steps must use Comity's file store, and every"
         " step must run this version of Comity"
     )
-    return TermForm("shared_file_missing", {"asset": version.asset}, message=text)
+    return CodedReason("shared_file_missing", {"asset": version.asset}, message=text)

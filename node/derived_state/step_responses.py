@@ -12,15 +12,15 @@ from comity.attestation.evaluation.inherited_classes import exempt_names
 from comity.attestation.evaluation.reviews import is_statement
 from comity.attestation.evaluation.tally import refused_classes
 from comity.attestation.state_machines.tracked_intent import TrackedIntent
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import (
-    LeftOut,
+    CodedReason,
+    ExecutionModePrediction,
+    OmittedOutput,
+    PartitionReference,
     PermittedOutput,
-    RefusalForm,
-    SlotForm,
-    StepAnswer,
-    TermForm,
-    WayTried,
+    RefusalRequest,
+    StepResponse,
 )
 from comity.node.core.coalitions import set_back
 from comity.node.core.core import CoalitionCore
@@ -38,8 +38,16 @@ from comity.node.derived_state.unconfirmed_restore import approvers_waiting, ter
 from comity.node.derived_state.undeclared_columns import classed_keys, with_ended
 from comity.node.messages.coded_reasons import cause_form, need_form, obligation_form
 from comity.node.messages.reason_text import with_columns_as_written
-from comity.protocol.bodies.execution import Actuation, Ask, Claim, Intent, Observation, Permit, Vote
-from comity.protocol.bodies.outcome import Cause, Mode, Need, Obligation, indices_of, union
+from comity.protocol.bodies.execution import (
+    Claim,
+    Intent,
+    MaterializationRecord,
+    Observation,
+    Permit,
+    Vote,
+    VoteRequest,
+)
+from comity.protocol.bodies.outcome import Cause, Need, Obligation, OutcomeKind, indices_of, union
 from comity.protocol.decision_inputs.column_classes import WITHOUT_CLASS
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.execution_modes import way_in
@@ -51,12 +59,12 @@ PERMITTED: Final = frozenset({"execute", "restrict"})
 """The outcomes with which a step goes on under a permit."""
 UNSETTLED: Final = frozenset({"defer", "held"})
 """The outcomes of a step that still waits for its decision."""
-_EXPIRED: Final = TermForm(
+_EXPIRED: Final = CodedReason(
     "intent_expired", message="the intent expired because it was retried too many times or waited too long"
 )
 WITHDRAWN: Final = cause_form(Cause(code="intent_revoked", parameters={"kind": "intent"}))
 """The cause given for a withdrawn intent. Voters give the same one."""
-UNGOVERNED: Final = StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
+UNGOVERNED: Final = StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
 COPY: Final = "copy_"
 """How the codes begin that say why partners get no copy of a version that was made."""
 
@@ -65,13 +73,15 @@ def tracked_intent(core: CoalitionCore, intent: bytes) -> TrackedIntent:
     """Raises: Refused: `not_found`: this node has no such intent."""
     tracked = core.requester.tracked(intent)
     if tracked is None:
-        raise Refused("not_found", f"This node has no intent with the ID {intent.hex()[:16]}.", 404)
+        raise RequestRefusedError(
+            "not_found", f"This node has no intent with the ID {intent.hex()[:16]}.", 404
+        )
     return tracked
 
 
 def answer(
     core: CoalitionCore, intent: bytes, *, restrictions: bool = False, by_asset: bool = False
-) -> StepAnswer:
+) -> StepResponse:
     """The answer to a step, from the standing of its intent.
 
     Args:
@@ -103,7 +113,7 @@ def answer(
         outputs = _outputs_of(core, tracked.intent, tracked.permit.body)
         whole = len(tracked.permit.body.claims) == len(tracked.intent.body.classes)
         restricted = not whole or any(output.mode != "execute" for output in outputs)
-        return StepAnswer(
+        return StepResponse(
             outcome="restrict" if restricted else "execute",
             outputs=outputs,
             permit=tracked.permit.id.hex(),
@@ -115,11 +125,11 @@ def answer(
             **common,
         )
     if tracked.standing == "refused":
-        return StepAnswer(outcome="refuse", causes=causes, left_out=_left_out(core, tracked, ()), **common)
+        return StepResponse(outcome="refuse", causes=causes, left_out=_left_out(core, tracked, ()), **common)
     if tracked.standing == "expired":
-        return StepAnswer(outcome="refuse", causes=[_EXPIRED, *causes], **common)
+        return StepResponse(outcome="refuse", causes=[_EXPIRED, *causes], **common)
     if tracked.standing == "withdrawn":
-        return StepAnswer(outcome="refuse", causes=[WITHDRAWN], **common)
+        return StepResponse(outcome="refuse", causes=[WITHDRAWN], **common)
     if core.identity.member not in core.holdings.epoch.members:
         return _to_former_member(core, common)
     outcome: Any = "held" if tracked.standing == "held" else "defer"
@@ -130,7 +140,7 @@ def answer(
     causes += approvers_waiting(core, wanted or [need.code for need in needs if need.code == "code_review"])
     causes += [term_of(set_back(core.renewing))] if core.is_set_back else []
     left_out = _left_out(core, tracked, ()) if by_asset else []
-    return StepAnswer(
+    return StepResponse(
         outcome=outcome,
         causes=causes,
         needs=detailed_needs(core, tracked.intent, needs),
@@ -140,17 +150,17 @@ def answer(
     )
 
 
-def _to_former_member(core: CoalitionCore, common: dict[str, Any]) -> StepAnswer:
+def _to_former_member(core: CoalitionCore, common: dict[str, Any]) -> StepResponse:
     """Defer until the organization is a member again. Earlier votes and causes are left out."""
     own = core.identity.member
     causes = causes_shown(core, (Cause("not_a_member", parameters={"member": own}),))
     needs = [need_form(Need("membership", parameters={"member": own}))]
     fields: dict[str, Any] = {**common, "votes": {}}
-    return StepAnswer(outcome="defer", causes=causes, needs=needs, **fields)
+    return StepResponse(outcome="defer", causes=causes, needs=needs, **fields)
 
 
 def _relies_on_statements(core: CoalitionCore, permit: Permit) -> bool:
-    ask = core.holdings.get(permit.ask, Ask)
+    ask = core.holdings.get(permit.ask, VoteRequest)
     named = core.holdings.get_all(ask.body.relied, Observation) if ask is not None else ()
     return ask is None or any(is_statement(record, permit.t) for record in named)
 
@@ -162,18 +172,18 @@ def _outputs_of(core: CoalitionCore, asked: VerifiedRecord[Intent], permit: Perm
     return with_ended(core, outputs, asked.body.classes, crossed_by(core, asked.id))
 
 
-def _left_waiting(core: CoalitionCore, intent: Intent, permit: Permit) -> list[SlotForm]:
+def _left_waiting(core: CoalitionCore, intent: Intent, permit: Permit) -> list[PartitionReference]:
     """The slots that a permit leaves out although no vote refuses them. Something that is named is missing for them."""
     votes = core.holdings.get_all(permit.votes, Vote)
     out = refused_classes(votes) | {claim.index for claim in permit.claims}
     left = (group for index, group in enumerate(intent.classes) if index not in out)
-    return [SlotForm(group.asset, item.partition) for group in left for item in group.items]
+    return [PartitionReference(group.asset, item.partition) for group in left for item in group.items]
 
 
-def _left_out(core: CoalitionCore, tracked: TrackedIntent, claims: Iterable[Claim]) -> list[LeftOut]:
+def _left_out(core: CoalitionCore, tracked: TrackedIntent, claims: Iterable[Claim]) -> list[OmittedOutput]:
     """The classes that are not among the claims of a permit, with all that the votes say about each."""
     claimed = {claim.index for claim in claims}
-    left: list[LeftOut] = []
+    left: list[OmittedOutput] = []
     for index, group in enumerate(tracked.intent.body.classes):
         if index not in claimed:
             outcomes = outcomes_on(index, tracked.votes.values()).values()
@@ -182,13 +192,15 @@ def _left_out(core: CoalitionCore, tracked: TrackedIntent, claims: Iterable[Clai
             forms = [need_form(need) for need in needs]
             if len(left) < ASSETS_TOLD_MAX:
                 forms = detailed_needs(core, tracked.intent, forms, asset=group.asset)
-            left.append(LeftOut(group.asset, causes, forms))
+            left.append(OmittedOutput(group.asset, causes, forms))
     return left
 
 
 def _input_names(core: CoalitionCore, intent: Intent) -> list[str]:
     """The whole ids of the inputs that an intent rests on: their bytes are verified before use."""
-    return sorted({version.body.asset for version in core.holdings.get_all(intent.inputs(), Actuation)})
+    return sorted(
+        {version.body.asset for version in core.holdings.get_all(intent.inputs(), MaterializationRecord)}
+    )
 
 
 def _votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, str]:
@@ -200,7 +212,7 @@ def _votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, str]:
     return by_member
 
 
-def obligation_for_bridge(obligation: Obligation) -> TermForm:
+def obligation_for_bridge(obligation: Obligation) -> CodedReason:
     """An obligation in the form that the bridge gets: a column has the name that it has in the table."""
     form = obligation_form(obligation)
     return replace(form, parameters=with_columns_as_written(form.parameters))
@@ -233,7 +245,7 @@ def claimed_outputs(
             PermittedOutput(
                 asset=group.asset,
                 partition=group.items[index].partition,
-                mode="execute" if claim.mode is Mode.EXECUTE else "restrict",
+                mode="execute" if claim.mode is OutcomeKind.EXECUTE else "restrict",
                 columns=columns,
                 all_columns=len(columns) == len(group.columns) and not keys and not is_closed,
                 obligations=[obligation_for_bridge(obligation) for obligation in obligations],
@@ -257,7 +269,7 @@ def _names_exempt(governance: Governance, asset: str) -> list[str]:
     return sorted({*exempt_names(governance, asset), *of_exports})
 
 
-def way_sentence(tried: Sequence[WayTried]) -> str:
+def way_sentence(tried: Sequence[ExecutionModePrediction]) -> str:
     """Say in a sentence why the chosen way was taken; empty if there was nothing to choose."""
     chosen = next((way for way in tried if way.chosen), None)
     if chosen is None:
@@ -281,5 +293,5 @@ def way_sentence(tried: Sequence[WayTried]) -> str:
     )
 
 
-def is_of_copy(form: RefusalForm) -> bool:
+def is_of_copy(form: RefusalRequest) -> bool:
     return any(code.startswith(COPY) for code in form.codes)

@@ -5,15 +5,15 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.stricter_policies import columns_withheld, stricter_since
-from comity.node.client.problems import Refused, first_of
+from comity.node.client.problems import RequestRefusedError, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.derived_state.assets import governance_in
 from comity.node.derived_state.newly_masked_columns import columns_replaced
 from comity.node.messages.coded_reasons import obligation_form
-from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.serialization.name_escaping import column_as_written
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -35,10 +35,10 @@ def columns_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] |
 
 @lru_cache(maxsize=VERSIONS_KEPT_MAX)
 def _newly_dropped_and_replaced(
-    holdings: Holdings, epoch: bytes, version: bytes
+    holdings: RecordSet, epoch: bytes, version: bytes
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The columns of a version that the policies of an epoch, the newest one, have come to drop, and to replace."""
-    governance, record = holdings.governance(), holdings.get(version, Actuation)
+    governance, record = holdings.governance(), holdings.get(version, MaterializationRecord)
     if governance is None or governance.epoch.id != epoch or record is None:
         return (), ()
     return columns_withheld(holdings, governance, record), columns_replaced(holdings, governance, record)
@@ -46,7 +46,7 @@ def _newly_dropped_and_replaced(
 
 def outdated_message(core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None) -> str:
     """Name the columns as in `columns_outdated`, and who makes the version again. Empty if there are none."""
-    record, columns = core.holdings.get(version, Actuation), columns_outdated(core, version, kept)
+    record, columns = core.holdings.get(version, MaterializationRecord), columns_outdated(core, version, kept)
     if record is None or not columns:
         return ""
     slot = record.body.asset + (f"@{record.body.partition}" if record.body.partition else "")
@@ -58,7 +58,7 @@ def outdated_message(core: CoalitionCore, version: bytes, kept: frozenset[str] |
     )
 
 
-def why_stricter(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> str:
+def why_stricter(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
     """How today's rules would withhold more of a version than those of its permit; empty if they would not."""
     holdings = core.holdings
     permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
@@ -97,4 +97,4 @@ def require_up_to_date(
     hint = "Materialize it again."
     if writer != core.identity.member:
         hint = f"Ask {writer} to materialize it again, then rerun this step."
-    raise Refused("input_without_lineage", message, 409, hint)
+    raise RequestRefusedError("input_without_lineage", message, 409, hint)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from comity.node.client.step_schemas import TableReadAnswer, TableReadForm
+from comity.node.client.step_schemas import TableReadRequest, TableReadResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, governs, named_here
 
 
-def undeclared_assets(core: CoalitionCore, form: TableReadForm) -> TableReadAnswer:
+def undeclared_assets(core: CoalitionCore, form: TableReadRequest) -> TableReadResponse:
     """The assets in a table that a step has to declare before it reads the table. Audit mode requires none.
 
     Raises:
@@ -15,13 +15,13 @@ def undeclared_assets(core: CoalitionCore, form: TableReadForm) -> TableReadAnsw
     """
     observed, outputs = core.read_audit_mode(), [asset_id(core, name) for name in form.outputs]
     if all(map(observed.covers, outputs)):
-        return TableReadAnswer([])
+        return TableReadResponse([])
     assets = core.coalitions.first.store.assets_at(form.dataset.namespace, form.dataset.name)
     declared = {*outputs, *(asset_id(core, name) for name in form.inputs)}
     if declared.intersection(assets):
-        return TableReadAnswer([])
+        return TableReadResponse([])
     enforced = [asset for asset in assets if not observed.covers(asset)]
     core.coalitions.require_open(enforced)
     coalitions = core.coalitions.present()
     governed = [asset for asset in enforced if any(governs(coalition, asset) for coalition in coalitions)]
-    return TableReadAnswer([named_here(core, asset) for asset in governed])
+    return TableReadResponse([named_here(core, asset) for asset in governed])

@@ -14,7 +14,7 @@ from comity.node.derived_state.export_entries import is_internal_wildcard
 from comity.node.derived_state.exports import has_other_terms, is_closed
 from comity.node.derived_state.returned_columns import note_of
 from comity.node.derived_state.undeclared_columns import classes_of_version
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, keys_of
 from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
 from comity.protocol.serialization.toml_values import quote
@@ -36,13 +36,13 @@ def is_internal_by_default(core: CoalitionCore, asset: str) -> bool:
     return any(coalition.is_alone or len(coalitions) == 1 or entries[coalition] for coalition in closed)
 
 
-def find_personal_columns(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> list[str]:
+def find_personal_columns(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> list[str]:
     """Return a version's personal columns. If Comity did not see its data, assume that it has its inputs' columns."""
     names = list(version.body.content.columns)
     if not names and (note := note_of(core, version.body.asset)):
         names = list(map(column_spelled, note.columns))
     if not names and version.body.content.bound_by == "nothing":
-        inputs = core.holdings.get_all(version.body.inputs, Actuation)
+        inputs = core.holdings.get_all(version.body.inputs, MaterializationRecord)
         names = sorted({name for source in inputs for name in source.body.content.columns})
     classed = classes_of_version(core, version)
     keys = {key for label, of_label in classed.items() if label[0] == PERSONAL for key in of_label}
@@ -72,7 +72,7 @@ def check_new_version(core: CoalitionCore, asset: str, version_id: bytes) -> lis
     if not may_be_unclassified(core, asset):
         return []
     holder = core.coalitions.holder(version_id, core)
-    version = holder.holdings.get(version_id, Actuation)
+    version = holder.holdings.get(version_id, MaterializationRecord)
     records = [(holder, version), *core.coalitions.twins(holder, version)] if version is not None else []
     columns = (name for coalition, record in records for name in find_personal_columns(coalition, record))
     return _format_warning(core, asset, list(dict.fromkeys(columns)))

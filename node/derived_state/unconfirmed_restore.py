@@ -11,8 +11,8 @@ from collections.abc import Collection
 
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.state_machines.supporting_records import chain_of
-from comity.node.client.problems import Refused, format_clause
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.problems import RequestRefusedError, format_clause
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.serialization.body_decoding import decode_body
@@ -20,7 +20,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.toml_values import date_of
 
 
-def restore_refusal(core: CoalitionCore, doubt: str, renewal: str = "") -> Refused:
+def restore_refusal(core: CoalitionCore, doubt: str, renewal: str = "") -> RequestRefusedError:
     """The refusal of a request that waits. `renewal` is the way to go on without a confirmation, if any."""
     backup = next((restore.backup for restore in reversed(core.restored.read())), 0)
     message = (
@@ -29,11 +29,11 @@ def restore_refusal(core: CoalitionCore, doubt: str, renewal: str = "") -> Refus
     )
     first = f"{renewal}, or" if renewal else "Reapply any lost changes, then"
     hint = f"{first} have the operator confirm the restore: {core.restored.command}"
-    return Refused("restore_unconfirmed", message, 409, hint)
+    return RequestRefusedError("restore_unconfirmed", message, 409, hint)
 
 
-def term_of(refusal: Refused) -> TermForm:
-    return TermForm(refusal.code, message=format_clause(refusal.message, refusal.hint))
+def term_of(refusal: RequestRefusedError) -> CodedReason:
+    return CodedReason(refusal.code, message=format_clause(refusal.message, refusal.hint))
 
 
 def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
@@ -51,7 +51,7 @@ def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
                 f" node was restored from a backup and another credential with the same holder was {state}"
                 " after that backup."
             )
-            raise Refused(
+            raise RequestRefusedError(
                 "credential_missing",
                 text,
                 422,
@@ -76,7 +76,7 @@ def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
         require_confirmed(core, header.authority)
 
 
-def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[TermForm]:
+def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[CodedReason]:
     """A further cause if approvals of some classes are wanted, and the credential of an approver waits."""
     if not wanted or core.restored.unconfirmed() is None:
         return []

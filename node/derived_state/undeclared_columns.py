@@ -22,12 +22,12 @@ from comity.attestation.evaluation.inherited_classes import (
     naming,
     unpacked,
 )
-from comity.attestation.evaluation.lineage import Input
+from comity.attestation.evaluation.lineage import VerifiedInput
 from comity.attestation.policy.exports import lines_of
-from comity.node.client.step_schemas import ClassedKeys, OutputForm, PermittedOutput
+from comity.node.client.step_schemas import ClassifiedColumnKeys, OutputSpec, PermittedOutput
 from comity.node.core.core import CoalitionCore
-from comity.protocol.bodies.contradictions import Slot
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit
+from comity.protocol.bodies.contradictions import VersionSlot
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
 from comity.protocol.decision_inputs.column_classes import column_key, keys_of
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
@@ -35,15 +35,15 @@ from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
 from comity.protocol.serialization.verified import VerifiedRecord
 
-_Versions = Iterable[tuple[CoalitionCore, VerifiedRecord[Actuation]]]
+_Versions = Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]
 
 
 def with_undeclared(
     core: CoalitionCore,
-    classes: Sequence[ItemClass],
-    outputs: Mapping[str, OutputForm],
-    supposed: Iterable[Input],
-) -> tuple[ItemClass, ...]:
+    classes: Sequence[PartitionGroup],
+    outputs: Mapping[str, OutputSpec],
+    supposed: Iterable[VerifiedInput],
+) -> tuple[PartitionGroup, ...]:
     """The classes of an intent, in which each unseen output also has the classed columns that it does not declare.
 
     Names of another coalition do not cross, so those columns stay undeclared.
@@ -66,8 +66,8 @@ def with_undeclared(
 def with_ended(
     core: CoalitionCore,
     outputs: list[PermittedOutput],
-    classes: Sequence[ItemClass],
-    crossed: Mapping[bytes, Sequence[Slot]],
+    classes: Sequence[PartitionGroup],
+    crossed: Mapping[bytes, Sequence[VersionSlot]],
 ) -> list[PermittedOutput]:
     """Permitted outputs, each with the classed columns that its list of columns leaves out, or that it could rename.
 
@@ -77,7 +77,7 @@ def with_ended(
     if not any(output.columns for output in outputs):
         return outputs
 
-    def of_others(group: ItemClass) -> _Versions:
+    def of_others(group: PartitionGroup) -> _Versions:
         slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
         return (held for slot in slots for held in core.coalitions.versions_in(slot))
 
@@ -102,7 +102,9 @@ def with_ended(
     ]
 
 
-def _renamable(governance: Governance, group: ItemClass, classed: Mapping[bytes, str]) -> list[ClassedKeys]:
+def _renamable(
+    governance: Governance, group: PartitionGroup, classed: Mapping[bytes, str]
+) -> list[ClassifiedColumnKeys]:
     """As `classed_keys`, for declared columns. Those that a policy or a note explains count as classed."""
     rules = (bundle.rule_for(group.asset) for bundle in governance.bundles)
     listed = {column.name for rule in rules if rule is not None for column in rule.columns}.intersection(
@@ -116,7 +118,7 @@ def _renamable(governance: Governance, group: ItemClass, classed: Mapping[bytes,
     read = defaultdict[str, set[bytes]](set)
     for key, name in (*classed.items(), *_by_key(naming(governance, group.asset)).items()):
         read[name].add(key)
-    renamable: list[ClassedKeys] = []
+    renamable: list[ClassifiedColumnKeys] = []
     for name, keys in sorted(read.items()):
         explained = (
             note.name
@@ -126,12 +128,14 @@ def _renamable(governance: Governance, group: ItemClass, classed: Mapping[bytes,
         inherits = (column for column in group.columns if keys & keys_of(column))
         written = keys.union(map(column_key, (*listed, *explained, *inherits)))
         if not written.issuperset(map(column_key, group.columns)):
-            renamable.append(ClassedKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(written)).hex()))
+            renamable.append(
+                ClassifiedColumnKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(written)).hex())
+            )
     return renamable
 
 
 def _classed_columns(
-    core: CoalitionCore, classes: Sequence[ItemClass], more: Callable[[ItemClass], _Versions]
+    core: CoalitionCore, classes: Sequence[PartitionGroup], more: Callable[[PartitionGroup], _Versions]
 ) -> tuple[list[dict[bytes, str]], dict[bytes, str]]:
     """For each output, one class of each classed column that it may have; and the names that are known. Both by key.
 
@@ -149,7 +153,10 @@ def _classed_columns(
         classed = _by_key(listing(governance, group.asset))
         classed |= {column_key(note.name): min(note.classes) for note in group.column_notes if note.classes}
         names.update(group.columns, (note.name for note in group.column_notes))
-        read = [(core, version) for version in core.holdings.get_all(sorted(group.all_inputs()), Actuation)]
+        read = [
+            (core, version)
+            for version in core.holdings.get_all(sorted(group.all_inputs()), MaterializationRecord)
+        ]
         kinds = {
             (holder.coalition, version.body.asset, version.body.content.columns, state.column_classes): (
                 holder,
@@ -176,7 +183,7 @@ def _classed_columns(
 
 
 def _classed_in_version(
-    core: CoalitionCore, version: VerifiedRecord[Actuation], names: set[str]
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], names: set[str]
 ) -> dict[bytes, str]:
     """The classed columns of a version. The names that its records have are added to `names`."""
     names.update(version.body.content.columns)
@@ -186,7 +193,7 @@ def _classed_in_version(
     return _by_key(classes_of_version(core, version))
 
 
-def classes_of_version(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> ColumnsByLabel:
+def classes_of_version(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> ColumnsByLabel:
     """The classes that follow from the columns of a version, under today's policies."""
     governance, state = core.holdings.governance(), version.header.governance
     if governance is None or state is None:
@@ -195,7 +202,7 @@ def classes_of_version(core: CoalitionCore, version: VerifiedRecord[Actuation]) 
     permit = core.holdings.get(version.body.permit, Permit)
     if asked is None or permit is None:
         return unpacked(governance, state.column_classes)
-    return inherited(governance, [Input(version, state)], {asked.id: asked, permit.id: permit})
+    return inherited(governance, [VerifiedInput(version, state)], {asked.id: asked, permit.id: permit})
 
 
 def _by_key(classed: ColumnsByLabel) -> dict[bytes, str]:
@@ -203,7 +210,9 @@ def _by_key(classed: ColumnsByLabel) -> dict[bytes, str]:
     return {key: label[0] for label in sorted(classed) for key in classed[label] if key != EVERY}
 
 
-def classed_keys(governance: Governance, group: ItemClass, state: GovernanceState) -> list[ClassedKeys]:
+def classed_keys(
+    governance: Governance, group: PartitionGroup, state: GovernanceState
+) -> list[ClassifiedColumnKeys]:
     """The classes that a column of an output could lose by getting another name.
 
     The state of an output that declares no columns has the keys of the classed columns of its inputs, too.
@@ -213,7 +222,7 @@ def classed_keys(governance: Governance, group: ItemClass, state: GovernanceStat
         written[name] |= keys
         read[name] |= keys if origin != group.asset else set()
     return [
-        ClassedKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(written[name])).hex())
+        ClassifiedColumnKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(written[name])).hex())
         for name, keys in sorted(read.items())
         if EVERY not in written[name]
     ]

@@ -9,18 +9,18 @@ from comity.attestation.evaluation.adverse import is_mark, says_out_of_date, tak
 from comity.attestation.evaluation.reporting_rights import credentials_above
 from comity.attestation.state_machines.invalidation import adverse_effects
 from comity.node.core.core import CoalitionCore
-from comity.protocol.bodies.execution import Actuation, Intent, Observation
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation
 from comity.protocol.serialization.toml_values import date_of
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
-    from comity.node.client.version_responses import AuthorityMark
+    from comity.node.client.version_responses import LaterProblem
 
 MARKS_MAX: Final = 16
 """Marks of one actuation that are shown at most. A chain has at most eight links, and one mark for each is enough."""
 
 
-def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRecord) -> list[AuthorityMark]:
+def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRecord) -> list[LaterProblem]:
     """The marks of a version: what was taken back of the authority behind it, and which of its inputs were found wrong.
 
     The authority consists of the credentials of the intent and the certificates of the keys.
@@ -31,14 +31,14 @@ def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRe
     wanted: list[bytes | None] = [intent.body.credential, *(record.authority for record in (intent, *signed))]
     under = {r.id: r for i in wanted if (r := holdings.get(i)) is not None}
     under |= credentials_above(list(under.values()), holdings.get)
-    rows: list[AuthorityMark] = []
+    rows: list[LaterProblem] = []
     for target in (under[i] for i in sorted(under)):
         rows.extend(
             _mark(revocation, target.id.hex(), target.header.kind)
             for revocation in holdings.adverse_about({target.id})
             if takes_back(revocation, target, under, None)
         )
-    version = next((record for record in signed if is_a(record, Actuation)), None)
+    version = next((record for record in signed if is_a(record, MaterializationRecord)), None)
     is_spoken_of = version is not None and bool(holdings.adverse_about({version.id}))
     adverse = (
         adverse_effects(holdings, version, core.clock.now()) if version is not None and is_spoken_of else None
@@ -55,7 +55,7 @@ def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRe
     return rows[:MARKS_MAX]
 
 
-def _mark(record: AnyRecord, of: str, of_kind: str) -> AuthorityMark:
+def _mark(record: AnyRecord, of: str, of_kind: str) -> LaterProblem:
     """A mark, with a sentence that is the same wherever a version is shown."""
     since = getattr(record.body, "compromised_since", 0)
     return {

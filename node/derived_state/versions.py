@@ -11,25 +11,36 @@ from comity.attestation.evaluation.reporting_rights import ReportingRights, may_
 from comity.attestation.evaluation.tally import permit_problem
 from comity.attestation.state_machines.evaluation_context import adverse_to
 from comity.attestation.state_machines.invalidation import adverse_effects
-from comity.node.client.audit_mode_file import Observed
-from comity.node.client.problems import Refused
+from comity.node.client.audit_mode_file import AuditModePatterns
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.control_records import placed_controls
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.audit_mode_records import audit_modes
-from comity.protocol.bodies.execution import Actuation, Intent, Permit, RunReference, Start, Verification
+from comity.protocol.bodies.execution import (
+    Intent,
+    MaterializationRecord,
+    Permit,
+    RunReference,
+    Start,
+    Verification,
+)
 from comity.protocol.decision_inputs.record_dependencies import lineage_of
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
 
 
-def work_on(core: CoalitionCore, intent: bytes) -> list[VerifiedRecord[Start | Actuation]]:
+def work_on(core: CoalitionCore, intent: bytes) -> list[VerifiedRecord[Start | MaterializationRecord]]:
     """This organization's starts and actuations under all permits of an intent, the oldest first."""
     permits = only(Permit, core.holdings.about(intent))
     under = (record for permit in permits for record in core.holdings.under(permit.id))
-    own = (r for r in under if (is_a(r, Start) or is_a(r, Actuation)) and r.member == core.identity.member)
+    own = (
+        r
+        for r in under
+        if (is_a(r, Start) or is_a(r, MaterializationRecord)) and r.member == core.identity.member
+    )
     return sorted(own, key=lambda record: (record.header.at, record.body.attempt))
 
 
-def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> bool:
+def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
     """Whether the asset of an own version has been in audit mode since. Then it may have been written without a record.
 
     Such steps also run while the node is down, so the node never knows that there was none.
@@ -44,7 +55,7 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Actuation]) -
         modes = audit_modes(body.parameters for _, _, body in signed)
         was_covered = False
         for (stored, at, _), mode in zip(signed, modes, strict=True):
-            covers = mode is not None and Observed(mode.patterns).covers(asset)
+            covers = mode is not None and AuditModePatterns(mode.patterns).covers(asset)
             # The order in a store is exact. For a coalition that lacks the version, only the time is left.
             is_later = stored > place if place else at > version.header.at
             was_covered = (was_covered or covers) if is_later else (bool(place) and covers)
@@ -53,7 +64,7 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Actuation]) -
     return core.read_audit_mode().covers(asset)
 
 
-def run_behind(core: CoalitionCore, version: Actuation) -> RunReference:
+def run_behind(core: CoalitionCore, version: MaterializationRecord) -> RunReference:
     """The run that began the work on a version, or empty names. It may continue the run of the intent."""
     started = core.holdings.get(version.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")
@@ -66,15 +77,15 @@ def verdicts_on(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[V
 
 
 def with_twins(
-    core: CoalitionCore, version: VerifiedRecord[Actuation]
-) -> list[tuple[CoalitionCore, VerifiedRecord[Actuation]]]:
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
     """The records of a version in all coalitions that the organization takes part in, beginning with the given one."""
     return [(core, version), *core.coalitions.twins(core, version)]
 
 
 def certificate_problems(
-    versions: Iterable[tuple[CoalitionCore, VerifiedRecord[Actuation]]],
-) -> Iterator[tuple[tuple[CoalitionCore, VerifiedRecord[Actuation]], Finding]]:
+    versions: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
+) -> Iterator[tuple[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]], Finding]]:
     """The versions that no sound permit has allowed. Each permit is checked once: it may cover thousands."""
     checked: dict[bytes, Finding | None] = {}
 
@@ -100,11 +111,11 @@ def certificate_problems(
             yield (core, version), problem
 
 
-def findings_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> list[Finding]:
+def findings_against(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> list[Finding]:
     """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
     adverse = adverse_effects(core.holdings, version, core.clock.now())
     if adverse is None:
-        raise Refused(
+        raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
         )
     findings = [finding for findings in adverse.against.values() for finding in findings]
@@ -114,10 +125,12 @@ def findings_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) ->
     return findings
 
 
-def held_version(core: CoalitionCore, target: bytes) -> VerifiedRecord[Actuation]:
-    version = core.holdings.get(target, Actuation)
+def held_version(core: CoalitionCore, target: bytes) -> VerifiedRecord[MaterializationRecord]:
+    version = core.holdings.get(target, MaterializationRecord)
     if version is None:
-        raise Refused("not_found", f"This node has no version with the ID {target.hex()[:16]}.", 404)
+        raise RequestRefusedError(
+            "not_found", f"This node has no version with the ID {target.hex()[:16]}.", 404
+        )
     return version
 
 

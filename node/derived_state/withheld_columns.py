@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from comity.attestation.evaluation.claims import PermittedItem
+from comity.attestation.evaluation.claims import PermittedPartition
 from comity.node.core.core import CoalitionCore
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import folded
 from comity.protocol.serialization.name_escaping import column_spelled
 
 
 def names_on_record(
-    core: CoalitionCore, permitted: PermittedItem, inputs: Iterable[bytes], withheld: Sequence[str]
+    core: CoalitionCore, permitted: PermittedPartition, inputs: Iterable[bytes], withheld: Sequence[str]
 ) -> tuple[str, ...]:
     """The withheld columns that the coalition's records name, or whose class the permit withholds.
 
@@ -28,11 +28,13 @@ def names_on_record(
 
 
 def _known_names(
-    core: CoalitionCore, permitted: PermittedItem, inputs: Iterable[bytes]
+    core: CoalitionCore, permitted: PermittedPartition, inputs: Iterable[bytes]
 ) -> Iterator[Sequence[str]]:
     group, governance = permitted.group, core.holdings.governance()
     yield group.columns
     yield [note.name for note in group.column_notes]
     if governance is not None:
         yield from (export.withheld for export in governance.exports_for(group.asset))
-    yield from {version.body.content.columns for version in core.holdings.get_all(inputs, Actuation)}
+    yield from {
+        version.body.content.columns for version in core.holdings.get_all(inputs, MaterializationRecord)
+    }

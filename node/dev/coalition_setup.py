@@ -10,7 +10,14 @@ import itertools
 import secrets
 from typing import Final
 
-from comity.node.client import ActuationForm, NodeClient, OutputForm, StartForm, StepAnswer, StepForm
+from comity.node.client import (
+    MaterializationRequest,
+    NodeClient,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
+)
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
 from comity.node.coalition.governance_files import read_policies, read_taxonomy
 from comity.node.dev.folder import (
@@ -25,11 +32,11 @@ from comity.node.dev.folder import (
     TAXONOMY,
     DevFolder,
 )
-from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
-from comity.node.maintenance.new_node_directory import NewHome
+from comity.node.maintenance.new_coalition import CoalitionOptions, found_coalition
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions
 from comity.node.node_dir.address import bind_problem
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import PUBLIC, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
@@ -57,7 +64,7 @@ def found_members(folder: DevFolder) -> CoalitionFile:
     }
     for name, text in site.items():
         write_file(folder.site / name, text.encode(), mode=PUBLIC)
-    wanted = NewCoalition(
+    wanted = CoalitionOptions(
         name=COALITION,
         taxonomy=read_taxonomy(folder.site / "taxonomy.toml"),
         policies=read_policies([folder.site / "policy.toml"]),
@@ -65,10 +72,10 @@ def found_members(folder: DevFolder) -> CoalitionFile:
         realms=(REALM,),
         owner_rules=folder.site / "owner.cedar",
     )
-    homes: list[tuple[Home, NewHome]] = []
+    homes: list[tuple[NodeDirectory, NodeDirectoryOptions]] = []
     for member, port in zip(folder.members, free_ports(len(folder.members)), strict=True):
         listen, namespaces = f"/ip4/{LOOPBACK}/tcp/{port}", (OUTSIDE,) if member == folder.first else ()
-        settings = NewHome(member.member, "n1", listen, namespaces=namespaces, purpose=PURPOSE)
+        settings = NodeDirectoryOptions(member.member, "n1", listen, namespaces=namespaces, purpose=PURPOSE)
         homes.append((member.home, settings))
     file, _ = found_coalition(wanted, homes)
     write_coalition(folder.coalition, file)
@@ -110,7 +117,7 @@ def require_resumable(folder: DevFolder) -> None:
         require_free_port(int(config.listen.rpartition("/")[2]), remedy)
 
 
-def make_first_asset(folder: DevFolder) -> StepAnswer:
+def make_first_asset(folder: DevFolder) -> StepResponse:
     """Make one small file of the first member under a decision, as a step of Dagster does.
 
     Raises:
@@ -119,13 +126,13 @@ def make_first_asset(folder: DevFolder) -> StepAnswer:
     """
     client = NodeClient.of_home(folder.first.home.path, "bridge")
     content = b"Created with the approval of three organizations.\n"
-    form = StepForm(
+    form = StepRequest(
         orchestrator="comity",
         run="dev",
         step=FIRST_ASSET,
         job="dev",
         code=sha256(content).hex(),
-        outputs=[OutputForm(FIRST_ASSET, media_type="text/plain")],
+        outputs=[OutputSpec(FIRST_ASSET, media_type="text/plain")],
         purpose=PURPOSE,
         wait_s=FIRST_WAIT_S,
     )
@@ -133,10 +140,10 @@ def make_first_asset(folder: DevFolder) -> StepAnswer:
     if answer.outcome != "execute":
         return answer
     (output,) = answer.outputs
-    started = client.start(StartForm(answer.intent, output.asset))
+    started = client.start(StartRequest(answer.intent, output.asset))
     write_file(folder.assets / f"{FIRST_ASSET}.txt", content)
     client.actuate(
-        ActuationForm(
+        MaterializationRequest(
             intent=answer.intent,
             start=started.start,
             asset=output.asset,

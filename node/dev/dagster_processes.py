@@ -17,14 +17,14 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from comity.node.client.export_detection import MadeTable
+from comity.node.client.export_detection import ProjectAsset
 from comity.node.dev.folder import OUTSIDE, PURPOSE, DevFolder
 from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import (
     POLL_S,
-    Child,
+    ChildProcess,
+    ChildProcessFailedError,
     DevProcesses,
-    ProcessEndedError,
     end_processes,
     environment,
     start_process,
@@ -59,7 +59,7 @@ def _command(**request: object) -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", _PROGRAM, msgspec.json.encode(request).decode())
 
 
-def answer_of(program: Child, within_s: float = LOAD_S) -> Any:
+def answer_of(program: ChildProcess, within_s: float = LOAD_S) -> Any:
     """The next answer of the bridge's program.
 
     Raises:
@@ -75,7 +75,7 @@ def answer_of(program: Child, within_s: float = LOAD_S) -> Any:
 # For `comity init`
 
 
-class Location(msgspec.Struct, frozen=True):
+class CodeLocationSummary(msgspec.Struct, frozen=True):
     """One code location, as the bridge describes it.
 
     Attributes:
@@ -83,21 +83,21 @@ class Location(msgspec.Struct, frozen=True):
         problem: why it could not be loaded, and in further lines the traceback; empty if it was loaded.
     """
 
-    tables: tuple[MadeTable, ...] = ()
+    tables: tuple[ProjectAsset, ...] = ()
     read: tuple[str, ...] = ()
     problem: str = ""
 
 
-def read_tables(projects: list[Project], *, traces: bool = False) -> dict[str, Location]:
+def read_tables(projects: list[Project], *, traces: bool = False) -> dict[str, CodeLocationSummary]:
     """Read the tables of code locations, by their file or module.
 
     Each is loaded in a process of its own, because two can have a module of the same name. With `traces`, SQL is
     parsed for its columns, too.
     """
-    locations: dict[str, Location] = {}
+    locations: dict[str, CodeLocationSummary] = {}
     at_once = os.cpu_count() or 1
     with tempfile.TemporaryDirectory(prefix="comity-init-") as logs:
-        programs: list[Child] = []
+        programs: list[ChildProcess] = []
         try:
             for number, project in enumerate(projects):
                 for next_project in projects[len(programs) : number + at_once]:
@@ -114,9 +114,9 @@ def read_tables(projects: list[Project], *, traces: bool = False) -> dict[str, L
                 name = project.file or project.module
                 name = f"{name} in {project.directory}" if name in locations else name
                 try:
-                    locations[name] = msgspec.convert(answer_of(programs[number]), Location)
-                except (ProjectFailedError, ProcessEndedError) as exc:
-                    locations[name] = Location(problem=str(exc))
+                    locations[name] = msgspec.convert(answer_of(programs[number]), CodeLocationSummary)
+                except (ProjectFailedError, ChildProcessFailedError) as exc:
+                    locations[name] = CodeLocationSummary(problem=str(exc))
         finally:
             end_processes(programs)
     return locations
@@ -126,7 +126,7 @@ def read_tables(projects: list[Project], *, traces: bool = False) -> dict[str, L
 
 
 @dataclass(frozen=True, slots=True)
-class ProjectWork:
+class ProjectOptions:
     """The options for a project.
 
     Attributes:
@@ -139,7 +139,7 @@ class ProjectWork:
     unbound: Literal["refuse", "allow"]
 
 
-def load(processes: DevProcesses, work: ProjectWork) -> Child:
+def load(processes: DevProcesses, work: ProjectOptions) -> ChildProcess:
     """Write the governed code location, and begin to load it. The program runs the project when it gets a line.
 
     Raises:
@@ -179,9 +179,11 @@ def serve(processes: DevProcesses, port: int) -> str:
     deadline = time.monotonic() + LOAD_S
     while not _webserver_answers(port):
         if child.process.poll() is not None:
-            raise ProcessEndedError(f"{child.name} exited unexpectedly.{child.tail()}")
+            raise ChildProcessFailedError(f"{child.name} exited unexpectedly.{child.tail()}")
         if time.monotonic() > deadline:
-            raise ProcessEndedError(f"{child.name} did not respond within {LOAD_S:g} seconds.{child.tail()}")
+            raise ChildProcessFailedError(
+                f"{child.name} did not respond within {LOAD_S:g} seconds.{child.tail()}"
+            )
         time.sleep(POLL_S)
     return f"http://127.0.0.1:{port}"
 

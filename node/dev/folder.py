@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from comity.node.node_dir.node_directory import SOCKET_BYTES_MAX, Home, SubPath
+from comity.node.node_dir.node_directory import SOCKET_BYTES_MAX, NodeDirectory, SubPath
 from comity.node.node_dir.private_files import translated
 from comity.protocol.errors import ConfigError
 
@@ -90,7 +90,7 @@ OWNER_RULES: Final = f"""\
 @dataclass(frozen=True, slots=True)
 class DevMember:
     name: str
-    home: Home
+    home: NodeDirectory
 
     @property
     def member(self) -> str:
@@ -129,7 +129,7 @@ class DevFolder:
 
     @property
     def members(self) -> tuple[DevMember, ...]:
-        return tuple(DevMember(name, Home(self.path / name)) for name in NAMES)
+        return tuple(DevMember(name, NodeDirectory(self.path / name)) for name in NAMES)
 
     @property
     def first(self) -> DevMember:

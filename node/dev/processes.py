@@ -38,14 +38,14 @@ TAIL_LINES: Final = 12
 TAIL_BYTES: Final = 8_192
 
 
-class ProcessEndedError(ComityError):
+class ChildProcessFailedError(ComityError):
     """A process has ended, or did not do in time what it was started for."""
 
     of_lines = True
 
 
 @dataclass(slots=True)
-class Child:
+class ChildProcess:
     """A process that was started here. It leads a process group of its own."""
 
     name: str
@@ -61,7 +61,7 @@ class Child:
     def output(self) -> IO[bytes]:
         """Its standard output, if that does not go to the log."""
         if self.process.stdout is None:
-            raise ProcessEndedError(
+            raise ChildProcessFailedError(
                 f"{self.name} writes its output to a log file, so the output can't be read directly."
             )
         return self.process.stdout
@@ -76,13 +76,13 @@ class Child:
         while b"\n" not in self._read:
             left = deadline - time.monotonic()
             if left <= 0 or not select.select([self.output], [], [], left)[0]:
-                raise ProcessEndedError(
+                raise ChildProcessFailedError(
                     f"{self.name} produced no output within {within_s:g} seconds.{self.tail()}"
                 )
             data = os.read(self.output.fileno(), LINE_BYTES_MAX)
             self._read += data
             if not data or len(self._read) > LINE_BYTES_MAX:
-                raise ProcessEndedError(f"{self.name} exited unexpectedly.{self.tail()}")
+                raise ChildProcessFailedError(f"{self.name} exited unexpectedly.{self.tail()}")
         line, _, self._read = self._read.partition(b"\n")
         return line
 
@@ -122,8 +122,8 @@ class DevProcesses:
     """All processes of one `comity dev`."""
 
     folder: DevFolder
-    nodes: dict[str, Child] = field(default_factory=dict[str, Child])
-    others: list[Child] = field(default_factory=list[Child])
+    nodes: dict[str, ChildProcess] = field(default_factory=dict[str, ChildProcess])
+    others: list[ChildProcess] = field(default_factory=list[ChildProcess])
 
     def start_nodes(self) -> None:
         """Start the three nodes and wait for them. Raise `ProcessEndedError` if one does not answer."""
@@ -138,7 +138,9 @@ class DevProcesses:
         for child in self.nodes.values():
             require_ready(child)
 
-    def start(self, name: str, words: Sequence[str], log: Path, env: Mapping[str, str], **more: Any) -> Child:
+    def start(
+        self, name: str, words: Sequence[str], log: Path, env: Mapping[str, str], **more: Any
+    ) -> ChildProcess:
         """Start another process, whose output goes to its log. It has to end when its standard input is closed."""
         child = start_process(name, words, log, env, **more)
         self.others.append(child)
@@ -156,9 +158,9 @@ class DevProcesses:
             while not _is_voting(client):
                 for child in self.nodes.values():
                     if child.process.poll() is not None:
-                        raise ProcessEndedError(f"{child.name} exited unexpectedly.{child.tail()}")
+                        raise ChildProcessFailedError(f"{child.name} exited unexpectedly.{child.tail()}")
                 if time.monotonic() > deadline:
-                    raise ProcessEndedError(
+                    raise ChildProcessFailedError(
                         f"Timed out after {MEET_S:g} seconds waiting for the node for {member.member} to"
                         " start voting."
                     )
@@ -170,7 +172,7 @@ class DevProcesses:
         end_processes(self.nodes.values())
 
 
-def end_processes(children: Collection[Child]) -> None:
+def end_processes(children: Collection[ChildProcess]) -> None:
     """End processes at the same time, with SIGTERM. Those that do not end in time are killed."""
     for child in children:
         signal_group(child.pid, signal.SIGTERM)
@@ -181,7 +183,7 @@ def end_processes(children: Collection[Child]) -> None:
 
 def start_process(
     name: str, words: Sequence[str], log: Path, env: Mapping[str, str], *, speaks: bool = False, **more: Any
-) -> Child:
+) -> ChildProcess:
     """Start a process whose errors go to a log.
 
     Args:
@@ -209,8 +211,8 @@ def start_process(
                 **more,
             )
     except OSError as exc:
-        raise ProcessEndedError(f"{name} could not be started: {exc.strerror}") from exc
-    return Child(name, process, log)
+        raise ChildProcessFailedError(f"{name} could not be started: {exc.strerror}") from exc
+    return ChildProcess(name, process, log)
 
 
 def comity_words() -> tuple[str, ...]:
@@ -224,7 +226,7 @@ def environment(**more: str) -> dict[str, str]:
     return kept | more
 
 
-def require_ready(node: Child) -> dict[str, Any]:
+def require_ready(node: ChildProcess) -> dict[str, Any]:
     """Wait until a node, started with `--json`, answers and listens. Returns what it says.
 
     Raises:
@@ -233,12 +235,12 @@ def require_ready(node: Child) -> dict[str, Any]:
     try:
         report: dict[str, Any] = json.loads(node.line(READY_S))
     except ValueError as exc:
-        raise ProcessEndedError(
+        raise ChildProcessFailedError(
             f"{node.name} printed unexpected output instead of its startup report."
         ) from exc
     if not report.get("ready"):
         message = report.get("error", {}).get("message", "")
-        raise ProcessEndedError(f"{node.name} failed to start: {message}")
+        raise ChildProcessFailedError(f"{node.name} failed to start: {message}")
     return report
 
 

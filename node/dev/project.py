@@ -130,7 +130,7 @@ def _setting(folder: Path, name: str, kind: type) -> Any:
     return None
 
 
-class _Location(msgspec.Struct, frozen=True):
+class _WorkspaceLocation(msgspec.Struct, frozen=True):
     """A code location in a `workspace.yaml`, with its options."""
 
     relative_path: str = ""
@@ -140,7 +140,7 @@ class _Location(msgspec.Struct, frozen=True):
 
 
 class _Workspace(msgspec.Struct, frozen=True):
-    load_from: list[dict[str, str | _Location]]
+    load_from: list[dict[str, str | _WorkspaceLocation]]
 
 
 def _in_workspace(path: Path) -> Iterator[Project]:
@@ -151,7 +151,7 @@ def _in_workspace(path: Path) -> Iterator[Project]:
     except (OSError, msgspec.MsgspecError) as exc:
         raise ConfigError(f"{path} is not a valid Dagster workspace file: {exc}") from exc
     for kind, location in (pair for entry in entries for pair in entry.items()):
-        named = _Location(location, location, location) if isinstance(location, str) else location
+        named = _WorkspaceLocation(location, location, location) if isinstance(location, str) else location
         directory = str(path.parent / named.working_directory)
         file = str(path.parent / named.relative_path) if kind == "python_file" else ""
         yield Project(file, "" if file else named.module_name or named.package_name, (directory,), directory)

@@ -15,16 +15,16 @@ from comity.node.client.json_values import plain
 from comity.node.formats.dsse import envelope
 from comity.node.formats.lineage_data import (
     URN,
+    ExportedVersion,
     Json,
-    Records,
-    Version,
+    RecordReader,
     file_digest,
     governance,
     name_of,
     versions_in,
 )
 from comity.node.messages.pooled import PADDED
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.serialization.envelope import Signature, pre_authentication_encoding
@@ -39,7 +39,7 @@ def statements(bundle: Bundle, member: str, signer: Signer) -> tuple[list[Json],
     Raises:
         ConfigError: the target of the bundle is not a version.
     """
-    records = Records.of(bundle)
+    records = RecordReader.of(bundle)
     signed: list[Json] = []
     left_out: list[dict[str, str]] = []
     for version in versions_in(bundle, records):
@@ -52,7 +52,7 @@ def statements(bundle: Bundle, member: str, signer: Signer) -> tuple[list[Json],
     return signed, left_out
 
 
-def _why_left_out(version: Version, member: str) -> str:
+def _why_left_out(version: ExportedVersion, member: str) -> str:
     content = version.made.content
     if version.header.member != member:
         return f"it was materialized by {version.header.member}, and only that member can sign its provenance"
@@ -71,14 +71,14 @@ def _why_left_out(version: Version, member: str) -> str:
     return ""
 
 
-def _descriptor(record: bytes, version: Actuation) -> Json:
+def _descriptor(record: bytes, version: MaterializationRecord) -> Json:
     """The resource descriptor of a version. It has a digest only if that is the SHA-256 of a file."""
     named = {"name": name_of(version), "uri": f"{URN}record:{record.hex()}"}
     digest = file_digest(version.content)
     return {**named, "digest": {"sha256": digest}} if digest else named
 
 
-def _statement(records: Records, version: Version) -> Json:
+def _statement(records: RecordReader, version: ExportedVersion) -> Json:
     body, intent = version.made, version.permitted.intent
     node = records.body(version.header.authority or b"", NodeCertificate).node
     return {
@@ -96,7 +96,10 @@ def _statement(records: Records, version: Version) -> Json:
                 },
                 "internalParameters": {"governance": governance(records, body.permit, version.permitted, {})},
                 "resolvedDependencies": [
-                    *(_descriptor(source, records.body(source, Actuation)) for source in body.inputs),
+                    *(
+                        _descriptor(source, records.body(source, MaterializationRecord))
+                        for source in body.inputs
+                    ),
                     *(
                         {"uri": f"{URN}crossing:{crossing.origin.hex()}"}
                         for crossing in version.permitted.group.crossings

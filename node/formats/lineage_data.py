@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
 from comity.attestation.evaluation.claims import (
-    PermittedItem,
+    PermittedPartition,
     causes_in,
     mode_without_claim,
     outcomes_on,
@@ -20,13 +20,13 @@ from comity.attestation.evaluation.claims import (
 from comity.node.client.json_values import plain
 from comity.node.derived_state.assets import ADOPTION
 from comity.node.messages.coded_reasons import cause_form
-from comity.protocol.bodies.engine_media_types import Enforced, enforced
-from comity.protocol.bodies.execution import Actuation, Content, Intent, Permit, Refusal
+from comity.protocol.bodies.engine_media_types import EnforcementDetails, enforced
+from comity.protocol.bodies.execution import Content, Intent, MaterializationRecord, Permit, Refusal
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.serialization.body_decoding import B, DecodedRecord, decoded
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import Header, SignedRecord
 from comity.protocol.serialization.name_escaping import with_article
 
@@ -38,7 +38,7 @@ RECORDS_CACHED_MAX: Final = 256
 """Records that stay decoded. Thousands of versions may share an intent, a permit and its votes."""
 
 
-class Records:
+class RecordReader:
     """Records by their ids.
 
     Raises:
@@ -50,11 +50,11 @@ class Records:
         self.find = lru_cache(RECORDS_CACHED_MAX)(self._find)
 
     @classmethod
-    def of(cls, bundle: Bundle) -> Records:
+    def of(cls, bundle: Bundle) -> RecordReader:
         return cls({record.id: record for record in (*bundle.epochs, *bundle.records)}.get)
 
-    def _find(self, record: bytes) -> DecodedRecord[Form] | None:
-        return decoded(self._load(record), Form)
+    def _find(self, record: bytes) -> DecodedRecord[CanonicalStruct] | None:
+        return decoded(self._load(record), CanonicalStruct)
 
     def header(self, record: bytes) -> Header:
         signed = self._load(record)
@@ -82,11 +82,11 @@ def cause_json(cause: Cause, sentences: Mapping[str, str]) -> Json:
 
 
 def governance(
-    records: Records,
+    records: RecordReader,
     decision: bytes,
-    output: PermittedItem | int,
+    output: PermittedPartition | int,
     sentences: Mapping[str, str],
-    made: Actuation | None = None,
+    made: MaterializationRecord | None = None,
 ) -> Json:
     """The decision on one output, as docs/governance-facet.schema.json describes it.
 
@@ -102,7 +102,7 @@ def governance(
     if len(votes) < len(decided.votes):
         raise DecodeError(f"a vote for decision {decision.hex()[:16]} is not available on this node")
     beyond = [] if isinstance(output, int) else output.columns_withheld(records.find)
-    withheld, how = enforced(made, beyond) if made is not None else (beyond, Enforced())
+    withheld, how = enforced(made, beyond) if made is not None else (beyond, EnforcementDetails())
     more = {
         "enforcement": how.get("enforcement"),
         "seen": how.get("seen"),
@@ -140,13 +140,13 @@ def file_digest(content: Content) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
+class ExportedVersion:
     """A version, and how it was permitted."""
 
     id: bytes
     header: Header
-    made: Actuation
-    permitted: PermittedItem
+    made: MaterializationRecord
+    permitted: PermittedPartition
 
     @property
     def is_adopted(self) -> bool:
@@ -155,11 +155,11 @@ class Version:
         return (run.orchestrator, run.step) == ADOPTION
 
 
-def name_of(version: Actuation) -> str:
+def name_of(version: MaterializationRecord) -> str:
     return f"{version.asset}@{version.partition}" if version.partition else version.asset
 
 
-def versions_in(bundle: Bundle, records: Records) -> list[Version]:
+def versions_in(bundle: Bundle, records: RecordReader) -> list[ExportedVersion]:
     """The target of a bundle and all versions that it was made from, the nearest first.
 
     Raises:
@@ -171,14 +171,14 @@ def versions_in(bundle: Bundle, records: Records) -> list[Version]:
             f"This format can describe only asset versions, but the record is {with_article(kind)}. Specify"
             " an asset instead."
         )
-    versions: list[Version] = []
+    versions: list[ExportedVersion] = []
     waiting, seen = list(bundle.targets), set(bundle.targets)
     for version_id in waiting:
-        actuation = records.body(version_id, Actuation)
+        actuation = records.body(version_id, MaterializationRecord)
         permitted = read_version(actuation, records.find)
         if permitted is None:
             raise DecodeError(f"this node has no permit that allows version {version_id.hex()[:16]}")
-        versions.append(Version(version_id, records.header(version_id), actuation, permitted))
+        versions.append(ExportedVersion(version_id, records.header(version_id), actuation, permitted))
         waiting.extend(i for i in actuation.inputs if i not in seen)
         seen.update(actuation.inputs)
     return versions

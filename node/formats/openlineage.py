@@ -15,14 +15,21 @@ from functools import cached_property
 from typing import Final
 
 from comity import __version__
-from comity.attestation.evaluation.claims import PermittedItem, permitted_items
+from comity.attestation.evaluation.claims import PermittedPartition, permitted_items
 from comity.node.client.column_schemas import SUPERSEDED
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.node.core.intent_state import decode_state
-from comity.node.formats.lineage_data import URN, Json, Records, cause_json, governance
+from comity.node.formats.lineage_data import URN, Json, RecordReader, cause_json, governance
 from comity.node.store.queries import Store
-from comity.protocol.bodies.contradictions import Slot
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit, Start, Verification
+from comity.protocol.bodies.contradictions import VersionSlot
+from comity.protocol.bodies.execution import (
+    Intent,
+    MaterializationRecord,
+    PartitionGroup,
+    Permit,
+    Start,
+    Verification,
+)
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.records import EXTRACT_TYPE
@@ -50,18 +57,18 @@ def _facet(version: str, name: str, /, **fields: Json) -> Json:
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
+class _LineageRun:
     """The decision that a run is under, and its class. `key` gives the run its id. `output` is as in `governance`."""
 
     key: str
     decision: bytes
-    group: ItemClass
-    output: PermittedItem | int
+    group: PartitionGroup
+    output: PermittedPartition | int
     about: Mapping[str, Json]
 
 
 @dataclass
-class RunEvents:
+class RunEventBuilder:
     """Makes the events of one coalition. It only reads the store, so it may work beside the node's worker thread.
 
     Attributes:
@@ -75,14 +82,14 @@ class RunEvents:
 
     store: Store
     job_namespace: str
-    place: Callable[[str, str, str], DatasetForm | None]
-    realm_of: Callable[[Slot], str]
+    place: Callable[[str, str, str], DatasetLocation | None]
+    realm_of: Callable[[VersionSlot], str]
     sentences: Mapping[str, str]
     _results: dict[bytes, set[tuple[bytes, str]]] = field(default_factory=dict[bytes, set[tuple[bytes, str]]])
 
     @cached_property
-    def _records(self) -> Records:
-        return Records(lambda record: next(iter(self.store.get([record])), None))
+    def _records(self) -> RecordReader:
+        return RecordReader(lambda record: next(iter(self.store.get([record])), None))
 
     def of_record(self, record: bytes) -> Iterator[Json]:
         """The events of one record. Most kinds have none."""
@@ -112,11 +119,11 @@ class RunEvents:
         """The start and the partition of each result under a permit."""
         after, member = b"", self._records.header(permit).member
         while page := self.store.about(permit, "actuation", member=member, execution=True, after=after):
-            bodies = (self._records.body(record.id, Actuation) for record in page)
+            bodies = (self._records.body(record.id, MaterializationRecord) for record in page)
             yield from ((body.start, body.partition) for body in bodies)
             after = page[-1].id
 
-    def _runs(self, start: bytes) -> dict[str, _Run]:
+    def _runs(self, start: bytes) -> dict[str, _LineageRun]:
         """The runs that a start begins, by partition."""
         begun = self._records.body(start, Start)
         intent = self._records.body(begun.intent, Intent)
@@ -125,7 +132,7 @@ class RunEvents:
             part.partition: self._run(start, part.partition) for part in items if begun.covers(part.partition)
         }
 
-    def _run(self, start: bytes, partition: str) -> _Run:
+    def _run(self, start: bytes, partition: str) -> _LineageRun:
         begun = self._records.body(start, Start)
         intent, permit = self._records.body(begun.intent, Intent), self._records.body(begun.permit, Permit)
         permitted = next(permitted_items(intent, permit, begun.asset, partition), None)
@@ -135,7 +142,7 @@ class RunEvents:
                 " output that the permit does not list"
             )
         about = {"partition": partition, "attempt": begun.attempt, "run": begun.run.run}
-        return _Run(f"{start.hex()}:{partition}", begun.permit, permitted.group, permitted, about)
+        return _LineageRun(f"{start.hex()}:{partition}", begun.permit, permitted.group, permitted, about)
 
     def _refusal_events(self, decision: bytes) -> Iterator[Json]:
         """A run that begins and ends at once for each class that is refused. A permit may refuse some classes."""
@@ -145,13 +152,15 @@ class RunEvents:
         claimed = {claim.index for claim in decided.claims} if isinstance(decided, Permit) else set[int]()
         for index, group in enumerate(intent.classes):
             if index not in claimed and governance(self._records, decision, index, {})["outcome"] == "refuse":
-                run = _Run(f"{decided.intent.hex()}:{index}", decision, group, index, {"run": intent.run.run})
+                run = _LineageRun(
+                    f"{decided.intent.hex()}:{index}", decision, group, index, {"run": intent.run.run}
+                )
                 yield self._event("START", at, run)
                 yield self._event("ABORT", at, run)
 
     def _end_event(self, actuation: bytes) -> Json:
         header = self._records.header(actuation)
-        version = self._records.body(actuation, Actuation)
+        version = self._records.body(actuation, MaterializationRecord)
         run = self._run(version.start, version.partition)
         if header.outcome == "promoted":
             event = self._event("COMPLETE", header.at, run, body=version)
@@ -165,7 +174,13 @@ class RunEvents:
         return self._event("FAIL", header.at, run, error=f"the result was discarded: {why}")
 
     def _event(
-        self, kind: str, at: int, run: _Run, *, body: Actuation | None = None, error: str = ""
+        self,
+        kind: str,
+        at: int,
+        run: _LineageRun,
+        *,
+        body: MaterializationRecord | None = None,
+        error: str = "",
     ) -> Json:
         facts = governance(self._records, run.decision, run.output, self.sentences, body)
         facets = {FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **facts, **run.about}}
@@ -191,7 +206,7 @@ class RunEvents:
             "outputs": self._known_outputs(run, facts["realm"]),
         }
 
-    def _known_outputs(self, run: _Run, realm: str) -> list[Json]:
+    def _known_outputs(self, run: _LineageRun, realm: str) -> list[Json]:
         """The output, if it has its name already. Marquez drops the edge to an output that an event leaves out.
 
         The place of a first version is known when it is written. An earlier name would be a second dataset.
@@ -204,11 +219,13 @@ class RunEvents:
         was_made = item.generation > 1 and not source_of(group.asset)
         return [_dataset(place or _by_name(realm, group.asset))] if place or was_made else []
 
-    def _inputs(self, intent: bytes, run: _Run, more: Iterable[bytes]) -> list[Json]:
+    def _inputs(self, intent: bytes, run: _LineageRun, more: Iterable[bytes]) -> list[Json]:
         group = run.group
         item = group.index_of(run.about.get("partition", ""))
         read = dict.fromkeys((*group.inputs, *(group.items[item].inputs if item is not None else ()), *more))
-        versions = ((self._records.header(id_).realm, self._records.body(id_, Actuation)) for id_ in read)
+        versions = (
+            (self._records.header(id_).realm, self._records.body(id_, MaterializationRecord)) for id_ in read
+        )
         slots = [(realm, body.asset, body.partition) for realm, body in versions]
         if group.crossings and (row := self.store.intent(intent)) is not None:
             crossed = decode_state(row.state).crossed
@@ -217,7 +234,7 @@ class RunEvents:
         names = dict.fromkeys(self.place(*slot) or _by_name(*slot[:2]) for slot in slots)
         return [_dataset(name) for name in names]
 
-    def _output(self, realm: str, actuation: bytes, version: Actuation) -> Json:
+    def _output(self, realm: str, actuation: bytes, version: MaterializationRecord) -> Json:
         content, asset = version.content, _by_name(realm, version.asset)
         facets = {"version": _facet("1-0-1", "DatasetVersionDatasetFacet", datasetVersion=actuation.hex())}
         if content.columns:
@@ -232,7 +249,7 @@ class RunEvents:
         return _dataset(place or asset) | {"facets": facets}
 
 
-def _dataset(named: DatasetForm) -> dict[str, Json]:
+def _dataset(named: DatasetLocation) -> dict[str, Json]:
     return {"namespace": _namespace(named.namespace), "name": named.name}
 
 
@@ -244,9 +261,9 @@ def _namespace(text: str) -> str:
     return spelled[: NAMESPACE_CHARS_MAX - 16] + sha256(spelled.encode()).hex()[:16]
 
 
-def _by_name(realm: str, asset: str) -> DatasetForm:
+def _by_name(realm: str, asset: str) -> DatasetLocation:
     """The dataset of an asset whose place is unknown. A preview never has the name of production's data."""
     name = AssetName.of_id(asset)
-    return DatasetForm(
+    return DatasetLocation(
         f"comity://{name.member}", name.path if realm == PRODUCTION else f"{realm}:{name.path}"
     )

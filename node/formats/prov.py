@@ -14,9 +14,9 @@ import msgspec
 
 from comity.node.formats.lineage_data import (
     URN,
+    ExportedVersion,
     Json,
-    Records,
-    Version,
+    RecordReader,
     file_digest,
     governance,
     name_of,
@@ -38,7 +38,7 @@ def document(bundle: Bundle) -> Json:
     Raises:
         ConfigError: the target is not a version.
     """
-    records = Records.of(bundle)
+    records = RecordReader.of(bundle)
     graph = (entry for version in versions_in(bundle, records) for entry in _statements(records, version))
     # Versions share agents and permits.
     distinct = {msgspec.json.encode(entry): entry for entry in graph}
@@ -58,7 +58,7 @@ def _element(kind: str, name: str, label: str, **terms: str | int | list[str]) -
     return element
 
 
-def _statements(records: Records, version: Version) -> Iterator[Json]:
+def _statements(records: RecordReader, version: ExportedVersion) -> Iterator[Json]:
     body, header, asker = version.made, version.header, version.permitted.intent.requester
     decided = governance(records, body.permit, version.permitted, {}, body)
     entity, permit = f"record:{version.id.hex()}", f"record:{body.permit.hex()}"

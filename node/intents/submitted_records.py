@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from comity.attestation.state_machines.releases import COPY_DECLINED, may_let_go
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import governance_in
@@ -16,7 +16,7 @@ from comity.node.derived_state.held_run_lookup import held_runs
 from comity.node.derived_state.held_run_signers import is_signed, why_refused
 from comity.node.derived_state.unconfirmed_restore import require_confirmed_author
 from comity.node.intents.runs.held_run_updates import remember_ticket
-from comity.protocol.bodies.execution import Actuation, LaunchTicket
+from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.pooling.records import LET_GO, NO_REASON, is_answer
@@ -25,10 +25,10 @@ from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.kinds import kinds_with
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_responses import TakenRecord
+    from comity.node.client.governance_responses import SubmitRecordResponse
 
 
-def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
+def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
     """Take a signed record, and tell the members that it concerns.
 
     A governance record of this organization is offered to every member. An execution record is offered to the author of
@@ -44,11 +44,11 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
         may_claim = record.header.outcome in ("observed", "approved")
         claim = getattr(decode_body(record), "claim", "") if may_claim else ""
     except DecodeError as exc:
-        raise Refused("record_unreadable", f"Invalid record: {exc}", 422) from exc
+        raise RequestRefusedError("record_unreadable", f"Invalid record: {exc}", 422) from exc
     kind = record.header.kind
     if "submitted" not in record.kind.traits:
         taken = ", ".join(sorted(kinds_with("submitted")))
-        raise Refused(
+        raise RequestRefusedError(
             "kind_not_taken", f"Records of kind {kind} cannot be submitted. Accepted kinds: {taken}.", 422
         )
     if claim == LET_GO:
@@ -56,7 +56,7 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
     if claim == COPY_DECLINED:
         _require_no_reason_for_answer(core, record)
     if claim == LOOKED:
-        raise Refused(
+        raise RequestRefusedError(
             "look_refused",
             "A record that someone viewed a result cannot be submitted directly. Viewing a result is"
             " recorded only when the rows are displayed. Use `comity release show`.",
@@ -75,9 +75,9 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
     peers = audience(core, record) if own or record.kind.log_of(record.header.outcome) != "governance" else ()
     admission = core.publish([record], peers, own=own)
     if admission.rejected:
-        raise Refused("record_refused", str(admission.rejected[0][1]), 422)
+        raise RequestRefusedError("record_refused", str(admission.rejected[0][1]), 422)
     if admission.parked:
-        raise Refused(
+        raise RequestRefusedError(
             "authority_unknown",
             "This node has no credential or certificate for the key that signed the record.",
             409,
@@ -88,7 +88,7 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
 
 
 def _require_officer(core: CoalitionCore, record: SignedRecord) -> None:
-    for answer in core.holdings.get_all(record.header.subject, Actuation):
+    for answer in core.holdings.get_all(record.header.subject, MaterializationRecord):
         if not may_let_go(
             core.holdings, governance_in(core), record.header.authority, answer, core.clock.now()
         ):
@@ -96,20 +96,20 @@ def _require_officer(core: CoalitionCore, record: SignedRecord) -> None:
                 f"Only a person at {answer.member} who can approve {answer.body.asset} can release its"
                 " withheld aggregates."
             )
-            raise Refused("record_refused", text, 422)
+            raise RequestRefusedError("record_refused", text, 422)
 
 
 def _require_no_reason_for_answer(core: CoalitionCore, decline: SignedRecord) -> None:
     """The asker reads the decline of an answer, and a reason could tell what the answer holds."""
     if getattr(decode_body(decline), "parameters", {}).get("reason") == NO_REASON:
         return
-    for version in core.holdings.get_all(decline.header.subject, Actuation):
+    for version in core.holdings.get_all(decline.header.subject, MaterializationRecord):
         if is_answer(version.body.asset):
             text = (
                 f"When you decline a site response, the reason must be {NO_REASON!r}, because the requester"
                 " can read it."
             )
-            raise Refused("record_refused", text, 422)
+            raise RequestRefusedError("record_refused", text, 422)
 
 
 def audience(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
@@ -126,11 +126,11 @@ def audience(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
     return tuple(sorted({s.member for s in subjects if s is not None} & set(others)))
 
 
-def _take_epoch(core: CoalitionCore, record: SignedRecord) -> TakenRecord:
+def _take_epoch(core: CoalitionCore, record: SignedRecord) -> SubmitRecordResponse:
     try:
         new = core.take_epoch(record)
     except (VerificationError, DecodeError) as exc:
-        raise Refused("epoch_refused", str(exc), 422) from exc
+        raise RequestRefusedError("epoch_refused", str(exc), 422) from exc
     return {"record": record.id.hex(), "kind": "epoch", "new": new, "told": []}
 
 
@@ -154,6 +154,8 @@ def take_ticket(core: CoalitionCore, record: SignedRecord) -> None:
             else why_refused(core, held, credential)
         )
         if why:
-            raise Refused("record_refused", f"Run {held.run} would be refused with this ticket: {why}.", 422)
+            raise RequestRefusedError(
+                "record_refused", f"Run {held.run} would be refused with this ticket: {why}.", 422
+            )
     for held in named:
         remember_ticket(core, held, record)

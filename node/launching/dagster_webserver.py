@@ -30,6 +30,7 @@ __all__ = [
     "PARTITION_TAG",
     "TICKET_TAG",
     "TIMEOUT_S",
+    "JobLocation",
     "Launch",
     "OrchestratorError",
     "OrchestratorUnreachableError",
@@ -69,7 +70,7 @@ class OrchestratorUnreachableError(OrchestratorError):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class JobLocation:
     """A job's code location and repository."""
 
     location: str
@@ -81,7 +82,7 @@ class Place:
 class Launch:
     """A run to launch, with its job, asset selection, partition, and tags."""
 
-    place: Place
+    place: JobLocation
     assets: Sequence[str] = ()
     partition: str = ""
     config: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -101,42 +102,42 @@ class RunState:
         return self.status in ENDED
 
 
-class _Named(msgspec.Struct):
+class _NamedNode(msgspec.Struct):
     name: str
 
 
 class _Repository(msgspec.Struct):
     name: str
-    location: _Named
-    jobs: list[_Named]
+    location: _NamedNode
+    jobs: list[_NamedNode]
 
 
 class _Repositories(msgspec.Struct):
     nodes: list[_Repository]
 
 
-class _Key(msgspec.Struct):
+class _AssetKey(msgspec.Struct):
     path: list[str]
 
 
 class _Asset(msgspec.Struct):
-    assetKey: _Key  # noqa: N815  Dagster's name
+    assetKey: _AssetKey  # noqa: N815  Dagster's name
     isPartitioned: bool  # noqa: N815
 
 
-class _Keys(msgspec.Struct):
+class _PartitionKeys(msgspec.Struct):
     partitionKeys: list[str]  # noqa: N815  Dagster's name
 
 
 class _Dimensions(msgspec.Struct):
-    partitionKeysByDimension: list[_Named]  # noqa: N815  Dagster's name
+    partitionKeysByDimension: list[_NamedNode]  # noqa: N815  Dagster's name
 
 
 class _RunId(msgspec.Struct):
     runId: str  # noqa: N815  Dagster's name
 
 
-class _Launched(msgspec.Struct):
+class _LaunchResult(msgspec.Struct):
     run: _RunId
 
 
@@ -185,7 +186,7 @@ class Webserver:
                     f"The header {name[:80]!r} contains a character that is not allowed in HTTP headers."
                 )
 
-    def find(self, job: str, location: str = "", repository: str = "") -> Place:
+    def find(self, job: str, location: str = "", repository: str = "") -> JobLocation:
         """Find the code location and repository that contain a job.
 
         Raises:
@@ -194,9 +195,9 @@ class Webserver:
         """
         answer = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
         listed = self._read(answer, _Repositories, "did not return its code locations")
-        places: list[Place] = []
+        places: list[JobLocation] = []
         for node in listed.nodes:
-            place = Place(node.location.name, node.name, job)
+            place = JobLocation(node.location.name, node.name, job)
             fits = location in ("", place.location) and repository in ("", place.repository)
             if fits and any(candidate.name == job for candidate in node.jobs):
                 places.append(place)
@@ -212,7 +213,7 @@ class Webserver:
             )
         return places[0]
 
-    def require_partition(self, place: Place, partition: str, assets: Sequence[str] = ()) -> None:
+    def require_partition(self, place: JobLocation, partition: str, assets: Sequence[str] = ()) -> None:
         """Check that some assets of a job have this partition, or have no partitions if none is named.
 
         A ticket for a partition does not cover assets without partitions, and the members would refuse them. Without
@@ -236,7 +237,9 @@ class Webserver:
         if path is None:
             return
         keys = self.ask(_PARTITIONS, {"job": job, "keys": [{"path": path}]}).get("assetNodes")
-        partitioned = self._read(keys, list[_Keys], f"did not return the partitions of {'/'.join(path)}")
+        partitioned = self._read(
+            keys, list[_PartitionKeys], f"did not return the partitions of {'/'.join(path)}"
+        )
         known = [key for asset in partitioned for key in asset.partitionKeys]
         if partition in known:
             return
@@ -273,7 +276,7 @@ class Webserver:
             "executionMetadata": {"tags": [{"key": k, "value": v} for k, v in sorted(tags.items())]},
         }
         answer = self.ask(_LAUNCH, {"params": params}).get("launchRun")
-        return self._read(answer, _Launched, f"did not launch {wanted.place.job}").run.runId
+        return self._read(answer, _LaunchResult, f"did not launch {wanted.place.job}").run.runId
 
     def _dimensions(self, wanted: Launch) -> dict[str, str]:
         """The tags that give a function its key in each dimension. Without them Dagster passes one plain text."""
@@ -345,7 +348,7 @@ class Webserver:
         return data
 
 
-def _job_selector(place: Place) -> dict[str, str]:
+def _job_selector(place: JobLocation) -> dict[str, str]:
     return {
         "repositoryLocationName": place.location,
         "repositoryName": place.repository,
@@ -379,7 +382,7 @@ def _status_problem(response: http.client.HTTPResponse, data: bytes) -> str:
     return f"{status}: {words}" + (f" ({LOGIN_HINT})" if response.status in _LOGIN else "")
 
 
-class _VisibleText(HTMLParser):
+class _VisibleTextParser(HTMLParser):
     def __init__(self) -> None:
         super().__init__()
         self.found: list[str] = []
@@ -399,7 +402,7 @@ class _VisibleText(HTMLParser):
 
 def _words_of(page: bytes) -> str:
     """The beginning of the text of a page."""
-    words = _VisibleText()
+    words = _VisibleTextParser()
     words.feed(page[:PAGE_BYTES_MAX].decode(errors="replace"))
     words.close()
     text = " ".join(words.found)
@@ -438,3 +441,6 @@ _RUN: Final = """query($run: ID!) { runOrError(runId: $run) { __typename
   ... on Run { runId status tags { key value } }
   ... on RunNotFoundError { message }
   ... on PythonError { message } } }"""
+
+# Aliases for the names in earlier releases.
+Place = JobLocation

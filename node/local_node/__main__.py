@@ -57,19 +57,19 @@ def _run(action: str, home: Path, say: Any) -> None:
     hold_process_lock(home / "process.lock")
     import trio
 
-    from comity.gossip.no_peers import NoPeers
-    from comity.node.node_dir.node_directory import Home
+    from comity.gossip.no_peers import NullTransport
+    from comity.node.node_dir.node_directory import NodeDirectory
     from comity.node.run import read_home_contents, run_node
     from comity.node.telemetry.log_lines import configure_log
 
-    contents = read_home_contents(Home(home))
+    contents = read_home_contents(NodeDirectory(home))
     configure_log(contents.config.log_level, sys.stderr, "json")
 
     async def run() -> None:
         await run_node(
             contents,
             ready=lambda _: say(ready=True),
-            make_transport=lambda _house, _handler: NoPeers(),
+            make_transport=lambda _house, _handler: NullTransport(),
             idle_s=IDLE_S,
         )
 

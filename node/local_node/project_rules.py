@@ -22,11 +22,11 @@ from comity.node.coalition.initial_policy import TAXONOMY_FILE
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.maintenance.joining import join_coalition
-from comity.node.maintenance.new_coalition import NewCoalition, authority, found_coalition
-from comity.node.maintenance.new_node_directory import NewHome
-from comity.node.node_dir.node_directory import Home
+from comity.node.maintenance.new_coalition import CoalitionOptions, authority, found_coalition
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import write_file
-from comity.node.signing.context import Hand, now, passphrase_from
+from comity.node.signing.context import SigningContext, now, passphrase_from
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.decision_inputs.vouchers import VOUCHER
@@ -62,7 +62,7 @@ def bring_into_force(node: LocalNode) -> None:
     """
     # The files may change while they are read. The next step then brings them into force again.
     digest = node.rules_digest()
-    home = Home(node.home)
+    home = NodeDirectory(node.home)
     if not home.config.exists() or digest != node.digest_in_force():
         member, wanted = _coalition_of(node)
         if home.config.exists():
@@ -72,21 +72,23 @@ def bring_into_force(node: LocalNode) -> None:
     node.keep_digest(digest)
 
 
-def _found_home(home: Home, member: str, wanted: NewCoalition, *, observe: bool) -> None:
+def _found_home(home: NodeDirectory, member: str, wanted: CoalitionOptions, *, observe: bool) -> None:
     # A home is whole, or it is missing.
-    draft = Home(home.path.with_name(f"{home.path.name}.new"))
+    draft = NodeDirectory(home.path.with_name(f"{home.path.name}.new"))
     home.require_short()
     shutil.rmtree(draft.path, ignore_errors=True)
     policy = wanted.policies[0].policy
     purpose = policy.purposes[0].name if policy.purposes else PURPOSE
     listen = "/ip4/127.0.0.1/tcp/0"
-    settings = NewHome(member, "n1", listen, namespaces=(OUTSIDE,), purpose=purpose, observe=observe)
+    settings = NodeDirectoryOptions(
+        member, "n1", listen, namespaces=(OUTSIDE,), purpose=purpose, observe=observe
+    )
     found_coalition(wanted, [(draft, settings)])
     draft.path.rename(home.path)
 
 
-def _begin_next_epoch(home: Home, member: str, wanted: NewCoalition) -> None:
-    hand = Hand(home, passphrase_from(None))
+def _begin_next_epoch(home: NodeDirectory, member: str, wanted: CoalitionOptions) -> None:
+    hand = SigningContext(home, passphrase_from(None))
     if hand.config().member != member:
         raise ConfigError(
             f"The organization in the rules changed from {hand.config().member} to {member}. To start over"
@@ -104,7 +106,7 @@ def _begin_next_epoch(home: Home, member: str, wanted: NewCoalition) -> None:
         raise ConfigError(f"The local node rejected the new rules: {joined.problem}")
 
 
-def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
+def _coalition_of(node: LocalNode) -> tuple[str, CoalitionOptions]:
     """The name of the organization, and its coalition of one by the project's rules."""
     place = node.rules if node.ruled else _write_default_rules(node.state / "everything")
     taxonomy = place / TAXONOMY_FILE
@@ -114,7 +116,7 @@ def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
     sources = read_policies([place / POLICY_FILE])
     domains = [AssetName.of_id(rule.pattern).member for source in sources for rule in source.policy.assets]
     member = next((domain for domain in domains if "*" not in domain), MEMBER)
-    return member, NewCoalition(
+    return member, CoalitionOptions(
         name=NAME,
         taxonomy=classes,
         policies=[

@@ -14,13 +14,13 @@ from typing import Any
 import msgspec
 import structlog
 
-from comity.node.client.audit_mode_file import Observed, read_observed
+from comity.node.client.audit_mode_file import AuditModePatterns, read_observed
 from comity.node.clock import DAY_S
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.control_records import controls, placed_controls, write_control
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.audit_mode_records import AuditMode, audit_modes
-from comity.node.node_dir.node_directory import Home, read_governed_file
+from comity.node.derived_state.audit_mode_records import AuditModeScope, audit_modes
+from comity.node.node_dir.node_directory import NodeDirectory, read_governed_file
 from comity.node.node_dir.private_files import write_file
 from comity.node.node_dir.restore_history import read_restores
 from comity.protocol.errors import ConfigError
@@ -35,20 +35,20 @@ class SignedAuditMode:
         followed: the wish, the day and the policies for which `signed` was found.
     """
 
-    def __init__(self, home: Home) -> None:
-        self.home, self.signed = home, Observed()
+    def __init__(self, home: NodeDirectory) -> None:
+        self.home, self.signed = home, AuditModePatterns()
         self.followed: object = None
 
-    def __call__(self) -> Observed:
-        return Observed(self.signed.patterns, self.wish()) if self.signed.patterns else self.signed
+    def __call__(self) -> AuditModePatterns:
+        return AuditModePatterns(self.signed.patterns, self.wish()) if self.signed.patterns else self.signed
 
-    def wish(self) -> Observed:
+    def wish(self) -> AuditModePatterns:
         """The patterns in the file; none if it is damaged, because policy is the safe choice."""
         try:
             return read_observed(self.home.path)
         except ConfigError as exc:
             log.warning("observed_unreadable", detail=str(exc))
-            return Observed()
+            return AuditModePatterns()
 
 
 def why_cannot_sign(core: CoalitionCore) -> str:
@@ -75,10 +75,12 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
         return
     noted = read_governed_file(mode.home)
     if state != mode.followed or mode.signed != wish:
-        earlier = Observed(tuple(noted.get("signed", ()))) if mode.followed is None else mode.signed
+        earlier = AuditModePatterns(tuple(noted.get("signed", ()))) if mode.followed is None else mode.signed
         if core.coalitions.out or not all(map(_can_state, cores)):
             # The earlier state stays for as long as each log states it.
-            signed = earlier if all(_is_stated(coalition, earlier) for coalition in cores) else Observed()
+            signed = (
+                earlier if all(_is_stated(coalition, earlier) for coalition in cores) else AuditModePatterns()
+            )
         else:
             signed, home = wish, mode.home
             is_first = home.observed.exists() and not (home.governed.exists() or read_restores(home))
@@ -100,25 +102,25 @@ def _can_state(core: CoalitionCore) -> bool:
     return bool(core.policies) and not why_cannot_sign(core)
 
 
-def _statement(core: CoalitionCore, observed: Observed) -> AuditMode:
-    return AuditMode(*observed.under({rule.pattern for p in core.policies for rule in p.policy.assets}))
+def _statement(core: CoalitionCore, observed: AuditModePatterns) -> AuditModeScope:
+    return AuditModeScope(*observed.under({rule.pattern for p in core.policies for rule in p.policy.assets}))
 
 
-def _is_stated(core: CoalitionCore, observed: Observed) -> bool:
-    *_, last = AuditMode(), *audit_modes(body.parameters for body in controls(core.store, "audit_mode"))
+def _is_stated(core: CoalitionCore, observed: AuditModePatterns) -> bool:
+    *_, last = AuditModeScope(), *audit_modes(body.parameters for body in controls(core.store, "audit_mode"))
     # The policies of a new epoch may arrive after it.
-    return last == _statement(core, observed) if core.policies else last != AuditMode()
+    return last == _statement(core, observed) if core.policies else last != AuditModeScope()
 
 
-def _is_due_again(core: CoalitionCore, wish: Observed) -> bool:
+def _is_due_again(core: CoalitionCore, wish: AuditModePatterns) -> bool:
     """Audit mode is signed each day. Otherwise a report on a later period could leave out its only record."""
-    if _statement(core, wish) == AuditMode():
+    if _statement(core, wish) == AuditModeScope():
         return False
     today = core.clock.now() // DAY_S
     return all(at // DAY_S != today for _, at, _ in placed_controls(core.store, "audit_mode"))
 
 
-def _sign(core: CoalitionCore, wish: Observed, *, is_first: bool) -> None:
+def _sign(core: CoalitionCore, wish: AuditModePatterns, *, is_first: bool) -> None:
     """Sign a state, unless the log has it. `is_first`: the file is older than the log, and counted without a record."""
     if not is_first and _is_stated(core, wish) and not _is_due_again(core, wish):
         return

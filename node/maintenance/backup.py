@@ -28,7 +28,7 @@ import msgspec
 from comity import __version__
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.node_dir.config import Config, read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import OWNER_ONLY, read_file, require_no_device, sync_folder
 from comity.node.node_dir.sealing_secrets import files_for_backup, keep_backed_up
 from comity.node.retention_rules import FILES, fate_of
@@ -77,11 +77,16 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     files: dict[str, FileEntry]
 
 
-OnStage = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 def write_backup(
-    home: Home, target: Path, *, force: bool = False, new_secret: bool = False, told: OnStage = lambda _: None
+    home: NodeDirectory,
+    target: Path,
+    *,
+    force: bool = False,
+    new_secret: bool = False,
+    told: ProgressCallback = lambda _: None,
 ) -> Manifest:
     """Write a backup of a home into one file that only the owner can read. The node may run.
 
@@ -96,7 +101,7 @@ def write_backup(
         ConfigError: the home has no node or no coalition, or the file exists already or cannot be written.
         StoreError: the store cannot be read, or is damaged.
     """
-    home, config = Home(home.path), read_config(home.config)
+    home, config = NodeDirectory(home.path), read_config(home.config)
     if not home.places():
         raise ConfigError(f"{home.path} doesn't belong to any coalition yet, so there is nothing to back up.")
     for place in home.places():
@@ -143,7 +148,7 @@ def write_backup(
     return manifest
 
 
-def _require_readable_coalitions(home: Home, target: Path) -> None:
+def _require_readable_coalitions(home: NodeDirectory, target: Path) -> None:
     """The earlier backup may hold the last sound copy of a coalition file."""
     for place in home.coalitions():
         try:
@@ -155,7 +160,7 @@ def _require_readable_coalitions(home: Home, target: Path) -> None:
             ) from exc
 
 
-def _files_with_fate(home: Home, backup: str) -> dict[str, Path]:
+def _files_with_fate(home: NodeDirectory, backup: str) -> dict[str, Path]:
     """The files of a home that have one fate in a backup, by their names."""
     with _translated(home.path, "read"):
         paths = [path for file in FILES if file.backup == backup for path in file.present(home.path)]
@@ -167,7 +172,7 @@ def _fate_in_backup(name: str) -> str:
     return fate.backup if fate is not None else "left out"
 
 
-def _databases(home: Home, config: Config) -> list[tuple[str, Path]]:
+def _databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path]]:
     """The databases, with their names. The stores come last, so that they hold each intent that a request names."""
     stores = {place.store.name: place.store_at(config.store) for place in home.coalitions()}
     others = {
@@ -178,7 +183,7 @@ def _databases(home: Home, config: Config) -> list[tuple[str, Path]]:
     return [(name, path) for name, path in (others | stores).items() if path.exists()]
 
 
-def _small_files(home: Home, config: Config) -> Iterator[tuple[str, Path]]:
+def _small_files(home: NodeDirectory, config: Config) -> Iterator[tuple[str, Path]]:
     """The files that a backup copies, by their names in it. The settings say where two secrets are."""
     yield from _files_with_fate(home, "copied").items()
     for name, secret in ((WEBHOOK, config.notify_secret_file), (OPENLINEAGE, config.openlineage_token_file)):
@@ -218,7 +223,7 @@ def _add(archive: tarfile.TarFile, name: str, size: int, at: int, source: IO[byt
 # Reading
 
 
-def unpack_backup(source: Path, home: Home, told: OnStage = lambda _: None) -> Manifest:
+def unpack_backup(source: Path, home: NodeDirectory, told: ProgressCallback = lambda _: None) -> Manifest:
     """Unpack a backup into a new home. The home then still lacks tokens and a key for its records.
 
     The store, the webhook's secret and the token for OpenLineage are put into the home, wherever the settings had them.
@@ -306,7 +311,7 @@ def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarF
     return manifest
 
 
-def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: Home) -> None:
+def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: NodeDirectory) -> None:
     missing = dict(manifest.files)
     while (header := archive.next()) is not None:
         entry = missing.pop(header.name, None)
@@ -332,7 +337,7 @@ def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: Ho
 
 
 @contextmanager
-def restoring(target: Home) -> Generator[Home, None, None]:
+def restoring(target: NodeDirectory) -> Generator[NodeDirectory, None, None]:
     """Yield a temporary home to fill. It moves to `target` if all goes well, and is removed after an error.
 
     Raises:
@@ -346,7 +351,7 @@ def restoring(target: Home) -> Generator[Home, None, None]:
     # The user of a service owns its empty directory, but cannot write beside it. It may also be a mount point.
     is_own = target.path.exists() and target.path.stat().st_uid == os.geteuid()
     with _folder_beside(target.path / "restoring" if is_own else target.path) as folder:
-        home = Home(folder / "home")
+        home = NodeDirectory(folder / "home")
         home.path.mkdir(mode=0o700)
         home.make_folders()
         yield home

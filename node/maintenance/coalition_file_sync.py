@@ -24,7 +24,7 @@ from comity.node.coalition.epoch_signing import certificate_for, epoch_of
 from comity.node.coalition.next_epoch_drafts import card_with_new_key
 from comity.node.coalition.node_addresses import kept_addresses, stated_addresses
 from comity.node.core.core import CoalitionCore
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import PUBLIC, translated, write_file
 from comity.protocol.bodies.governance import Member, NodeCertificate
 from comity.protocol.errors import ConfigError
@@ -32,7 +32,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def write_roots(home: Home, file: CoalitionFile) -> None:
+def write_roots(home: NodeDirectory, file: CoalitionFile) -> None:
     """Write a roots file for every epoch, and `roots.toml` with the roots of the newest one.
 
     Raises:
@@ -50,7 +50,7 @@ def write_roots(home: Home, file: CoalitionFile) -> None:
             write_file(path, text, mode=PUBLIC)
 
 
-def keep_coalition(home: Home, file: CoalitionFile) -> None:
+def keep_coalition(home: NodeDirectory, file: CoalitionFile) -> None:
     """Write the roots and the coalition file of a home. The coalition file is last: it makes the home a member.
 
     Raises:
@@ -179,7 +179,7 @@ def _node(certificate: SignedRecord) -> NodeEntry:
     return NodeEntry(body.node, body.key, body.transport_key, ())
 
 
-def bring_up_to_date(home: Home, learned: GovernanceRecords) -> bool:
+def bring_up_to_date(home: NodeDirectory, learned: GovernanceRecords) -> bool:
     """Write what a node has learned into its home. Return whether anything was new.
 
     Raises:

@@ -19,8 +19,14 @@ import structlog
 
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import ActuationForm, CheckForm, DiscardForm, StartForm, WithheldForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import (
+    CheckRequest,
+    DiscardRequest,
+    MaterializationRequest,
+    StartRequest,
+    WithheldData,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.invalidation import checks_of, pass_on
@@ -30,7 +36,7 @@ from comity.node.intents.execution import materializations, starts
 from comity.node.intents.execution.verifications import checked
 from comity.node.messages.coded_reasons import cause_form
 from comity.node.store.rows import QUERY_ROWS_MAX
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Observation, Start
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, PartitionGroup, Start
 from comity.protocol.serialization.body_decoding import B, DecodedRecord, decode_body
 from comity.protocol.serialization.kinds import KIND_OF
 from comity.protocol.serialization.name_escaping import column_as_written
@@ -43,14 +49,14 @@ NEWEST_MAX: Final = 64
 
 
 @dataclass(frozen=True)
-class _Share:
+class _CoalitionStep:
     """The intent of a step in one coalition, with the work under it."""
 
     core: CoalitionCore
     intent: VerifiedRecord[Intent]
 
     @cached_property
-    def records(self) -> list[VerifiedRecord[Start | Actuation]]:
+    def records(self) -> list[VerifiedRecord[Start | MaterializationRecord]]:
         """The own starts and actuations under all permits of the intent, the oldest first."""
         return work_on(self.core, self.intent.id)
 
@@ -65,7 +71,7 @@ class _Share:
                 by_output[body.asset, partition, body.run.run].append(start)
         return dict(by_output)
 
-    def groups(self, asset: str) -> list[ItemClass]:
+    def groups(self, asset: str) -> list[PartitionGroup]:
         return [group for group in self.intent.body.classes if group.asset == asset]
 
     def lacks(self, asset: str, partition: str) -> bool:
@@ -79,7 +85,7 @@ class _Share:
 def repair_twins(core: CoalitionCore) -> None:
     """Bring the open coalitions of a node to what each of them has recorded. Runs in the worker's thread."""
     cores = list(core.coalitions) if core.coalitions.are_several and not core.is_set_back else []
-    steps: dict[frozenset[bytes], list[_Share]] = {}
+    steps: dict[frozenset[bytes], list[_CoalitionStep]] = {}
     for coalition in cores:
         _try_repair(coalition, "intent", partial(_end_undecided, coalition))
         _try_repair(coalition, "start", partial(steps.update, _unfinished_steps(coalition)))
@@ -128,9 +134,12 @@ def _end_undecided(core: CoalitionCore) -> None:
             decisions.answer(core, intent)
 
 
-def _unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
+def _unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_CoalitionStep]]]:
     """The newest steps of several coalitions with an output that one of them has not promoted."""
-    written = [(r.body.intent, r.body.asset, r.body.partition) for r in _newest_own_records(core, Actuation)]
+    written = [
+        (r.body.intent, r.body.asset, r.body.partition)
+        for r in _newest_own_records(core, MaterializationRecord)
+    ]
     begun = [
         (r.body.intent, r.body.asset, r.body.last or r.body.partition)
         for r in _newest_own_records(core, Start)
@@ -142,17 +151,17 @@ def _unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], l
         for intent, places in islice(outputs.items(), NEWEST_MAX):
             linked = together(core, intent)
             asked = ((other, other.holdings.get(i, Intent)) for other, i in linked if len(linked) > 1)
-            shares = [_Share(other, record) for other, record in asked if record is not None]
+            shares = [_CoalitionStep(other, record) for other, record in asked if record is not None]
             if len(shares) > 1 and any(share.lacks(*place) for share in shares for place in places):
                 yield frozenset(i for _, i in linked), shares
 
 
-def _start_in(other: _Share, source: _Share, version: Actuation) -> str:
+def _start_in(other: _CoalitionStep, source: _CoalitionStep, version: MaterializationRecord) -> str:
     """The start in another coalition under which a twin is recorded, as `actuations` chooses it."""
     started = source.core.holdings.get(version.start, Start)
     twins = other.starts.get((version.asset, version.partition, started.body.run.run)) if started else None
     if not twins:
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "Cannot restore a missing record in one of the step's coalitions. That coalition has no start"
             f" record for {version.asset}, which would show that the step began work on it.",
@@ -160,8 +169,12 @@ def _start_in(other: _Share, source: _Share, version: Actuation) -> str:
     return twins[-1].id.hex()
 
 
-def _repair_versions(source: _Share, other: _Share) -> None:
-    promoted = (record for record in only(Actuation, source.records) if record.header.outcome == "promoted")
+def _repair_versions(source: _CoalitionStep, other: _CoalitionStep) -> None:
+    promoted = (
+        record
+        for record in only(MaterializationRecord, source.records)
+        if record.header.outcome == "promoted"
+    )
     missing = [record for record in promoted if other.lacks(record.body.asset, record.body.partition)]
     # An intent lists each asset after those that it is made from.
     order = [group.asset for group in source.intent.body.classes]
@@ -177,9 +190,9 @@ def _repair_versions(source: _Share, other: _Share) -> None:
             pass_on(source.core, version)
 
 
-def _form_of(version: Actuation, other: _Share, start: str) -> ActuationForm:
+def _form_of(version: MaterializationRecord, other: _CoalitionStep, start: str) -> MaterializationRequest:
     content = version.content
-    return ActuationForm(
+    return MaterializationRequest(
         other.intent.id.hex(),
         start,
         version.asset,
@@ -201,21 +214,27 @@ def _form_of(version: Actuation, other: _Share, start: str) -> ActuationForm:
     )
 
 
-def _withheld(source: _Share, asset: str) -> dict[str, list[WithheldForm]]:
+def _withheld(source: _CoalitionStep, asset: str) -> dict[str, list[WithheldData]]:
     """The rows that obligations took from the versions of an asset under an intent, by partition."""
-    forms: defaultdict[str, list[WithheldForm]] = defaultdict(list)
+    forms: defaultdict[str, list[WithheldData]] = defaultdict(list)
     for skip in count(0, QUERY_ROWS_MAX):
         page = source.core.store.withheld(asset, skip=skip, limit=QUERY_ROWS_MAX)
         for row in (row for _, row in page if row.intent == source.intent.id):
-            forms[row.partition].append(WithheldForm(row.obligation, row.column, row.rows, list(row.values)))
+            forms[row.partition].append(WithheldData(row.obligation, row.column, row.rows, list(row.values)))
         if not page or page[-1][0] < source.intent.header.at:
             break
     return forms
 
 
-def _repair_discards(source: _Share, other: _Share) -> None:
-    def staged(share: _Share) -> list[tuple[tuple[str, str, bytes], VerifiedRecord[Actuation]]]:
-        records = (record for record in only(Actuation, share.records) if record.header.outcome == "staged")
+def _repair_discards(source: _CoalitionStep, other: _CoalitionStep) -> None:
+    def staged(
+        share: _CoalitionStep,
+    ) -> list[tuple[tuple[str, str, bytes], VerifiedRecord[MaterializationRecord]]]:
+        records = (
+            record
+            for record in only(MaterializationRecord, share.records)
+            if record.header.outcome == "staged"
+        )
         return [((r.body.asset, r.body.partition, r.body.content.digest), r) for r in records]
 
     held = Counter(key for key, _ in staged(other))
@@ -229,15 +248,15 @@ def _repair_discards(source: _Share, other: _Share) -> None:
         causes, has_passed = list(map(cause_form, verdict.body.checks)), verdict.header.outcome == "passed"
         materializations.discard_twin(
             other.core,
-            DiscardForm(*content, causes, form.partition, form.rows, passed=has_passed),
+            DiscardRequest(*content, causes, form.partition, form.rows, passed=has_passed),
             salted=form.salted,
         )
         _log_twin(other.core, "actuation", form.asset)
 
 
-def _repair_starts(first: _Share, other: _Share) -> None:
+def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
     """Begin the outputs that only the first coalition has begun. No work has followed such a start."""
-    ended = {record.body.start for record in first.records if isinstance(record.body, Actuation)}
+    ended = {record.body.start for record in first.records if isinstance(record.body, MaterializationRecord)}
     missing: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for (asset, partition, run), begun in first.starts.items():
         twins = other.starts.get((asset, partition, run), [])
@@ -247,7 +266,7 @@ def _repair_starts(first: _Share, other: _Share) -> None:
     runs = sorted({run for *_, run in first.starts})
     for (asset, run), (partition, *also) in missing.items():
         starts.start_twin(
-            other.core, StartForm(other.intent.id.hex(), asset, partition, run, runs, also=also)
+            other.core, StartRequest(other.intent.id.hex(), asset, partition, run, runs, also=also)
         )
         _log_twin(other.core, "start", asset)
 
@@ -258,7 +277,7 @@ def _repair_checks(core: CoalitionCore) -> None:
         record.header for record in _newest_own_records(core, Observation) if record.body.claim == ASSET_CHECK
     )
     for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):
-        record = core.holdings.get(version, Actuation)
+        record = core.holdings.get(version, MaterializationRecord)
         if record is None:
             continue
         for other, twin in core.coalitions.twins(core, record):
@@ -267,7 +286,9 @@ def _repair_checks(core: CoalitionCore) -> None:
                 if (last := _newest_unmatched_result(observations, there.get(check, []))) is not None:
                     severity: Any = last.body.parameters.get("severity", "error")
                     place, passed = twin.body.partition, last.header.outcome == "passed"
-                    checked(other, CheckForm(twin.body.asset, twin.id.hex(), check, passed, place, severity))
+                    checked(
+                        other, CheckRequest(twin.body.asset, twin.id.hex(), check, passed, place, severity)
+                    )
                     _log_twin(other, "observation", twin.body.asset)
 
 

@@ -16,8 +16,8 @@ from comity.node.coalition.file_verification import verified
 from comity.node.coalition.memberships import taken_part_in, unreadable
 from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, config_in
 from comity.node.node_dir.keystore import load_key
-from comity.node.node_dir.node_directory import NODE_KEY, ROLES, TRANSPORT_KEY, Home
-from comity.node.node_dir.oidc_client import Provider, ProviderError
+from comity.node.node_dir.node_directory import NODE_KEY, ROLES, TRANSPORT_KEY, NodeDirectory
+from comity.node.node_dir.oidc_client import OidcProvider, ProviderError
 from comity.node.node_dir.private_files import read_toml
 from comity.node.node_dir.secret_files import read_bearer_token, read_secret
 from comity.node.node_dir.tokens import read_tokens
@@ -34,7 +34,7 @@ from comity.protocol.serialization.toml_document import TomlDocument, nearest
 
 
 @dataclass(frozen=True, slots=True)
-class CheckedHome:
+class ConfigCheckResult:
     """A home whose node can start.
 
     Attributes:
@@ -47,7 +47,7 @@ class CheckedHome:
     warnings: tuple[str, ...] = ()
 
 
-def check_home(home: Home) -> CheckedHome:
+def check_home(home: NodeDirectory) -> ConfigCheckResult:
     """Check the files of a home.
 
     Raises:
@@ -68,7 +68,7 @@ def check_home(home: Home) -> CheckedHome:
         raise document.error(("store",), f"the directory {folder} does not exist")
     _compare_card(home, config, document)
     if not home.coalitions():
-        return CheckedHome(config, None, warnings)
+        return ConfigCheckResult(config, None, warnings)
     if errors := unreadable(home):
         raise next(iter(errors.values()))
     files: list[CoalitionFile] = []
@@ -81,12 +81,12 @@ def check_home(home: Home) -> CheckedHome:
     _compare_members(files, config, document)
     # The settings are for all coalitions, so it is enough that one knows a name.
     purposes = [tuple(_purpose_warnings(file, config, document)) for file in files]
-    return CheckedHome(
+    return ConfigCheckResult(
         config, files[0], (*min(purposes, key=len), *_peer_warnings(files, document), *warnings)
     )
 
 
-def _require_files(home: Home) -> None:
+def _require_files(home: NodeDirectory) -> None:
     remedies = {home.config: "To create a node directory, run `comity node init`."}
     for name in (NODE_KEY, TRANSPORT_KEY):
         remedies[home.key(name)] = "To generate a new key for the node, run `comity key lost node`."
@@ -101,7 +101,7 @@ def _require_files(home: Home) -> None:
             )
 
 
-def _compare_card(home: Home, config: Config, document: TomlDocument) -> None:
+def _compare_card(home: NodeDirectory, config: Config, document: TomlDocument) -> None:
     """Check that the card names the same member and node as the settings: the certificate is made from the card."""
     if not home.card.exists():
         # The card may have been moved away. The home needs it only for the next signature.
@@ -128,7 +128,7 @@ def _compare_members(files: Sequence[CoalitionFile], config: Config, document: T
             raise document.unknown_value(key, "coalition member", member_of(peer), members)
 
 
-def _worker_warnings(home: Home, config: Config, document: TomlDocument) -> tuple[str, ...]:
+def _worker_warnings(home: NodeDirectory, config: Config, document: TomlDocument) -> tuple[str, ...]:
     """Check the organization's own certificate for workers, and warn if it is not valid for the names in the settings.
 
     Raises:
@@ -144,11 +144,11 @@ def _worker_warnings(home: Home, config: Config, document: TomlDocument) -> tupl
     return (str(document.error(("workers", "names"), problem)),) if missing else ()
 
 
-def _login_warnings(home: Home, config: Config, document: TomlDocument) -> tuple[str, ...]:
+def _login_warnings(home: NodeDirectory, config: Config, document: TomlDocument) -> tuple[str, ...]:
     """Ask the provider, if the settings name one. Raises: ConfigError: the client secret or `joserfc` is missing."""
     try:
         if config.login_issuer:
-            Provider(home.path, config).try_client()
+            OidcProvider(home.path, config).try_client()
     except ProviderError as exc:
         return (str(document.error(("login", "issuer"), str(exc))),)
     return ()

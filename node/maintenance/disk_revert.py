@@ -10,7 +10,7 @@ from typing import Final
 
 from comity.node.maintenance.restores import note_restore
 from comity.node.node_dir.config import Config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.restore_history import read_restores
 from comity.node.store.snapshot import reading
 from comity.protocol.errors import StoreError
@@ -28,7 +28,7 @@ SELECT origin, key, (
 record was witnessed, or written before the store was found to be a copy."""
 
 
-def _stopped_logs(home: Home, config: Config) -> list[tuple[str, bytes, int]]:
+def _stopped_logs(home: NodeDirectory, config: Config) -> list[tuple[str, bytes, int]]:
     logs: list[tuple[str, bytes, int]] = []
     for place in home.coalitions():
         # The store may be missing, or of a release without logs.
@@ -37,12 +37,12 @@ def _stopped_logs(home: Home, config: Config) -> list[tuple[str, bytes, int]]:
     return logs
 
 
-def is_set_back(home: Home, config: Config, key: bytes) -> bool:
+def is_set_back(home: NodeDirectory, config: Config, key: bytes) -> bool:
     """Whether a node's key, given by its id, must sign nothing more. The node may run, and need not."""
     return any(signer == key for _, signer, _ in _stopped_logs(home, config))
 
 
-def note_set_back(home: Home, config: Config, key: bytes) -> bool:
+def note_set_back(home: NodeDirectory, config: Config, key: bytes) -> bool:
     """Note a restore if a key, given by its id, replaces one that has stopped. Returns whether the note is new.
 
     Raises:

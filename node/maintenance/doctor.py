@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from comity.node.client.coalition_choice import HomeCoalition, label, present
+from comity.node.client.coalition_choice import CoalitionMembership, label, present
 from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.clock import Clock
 from comity.node.coalition.expiring_items import token_endings
@@ -30,8 +30,8 @@ from comity.node.maintenance import (
 from comity.node.maintenance.doctor_findings import (
     CHECKS,
     Check,
+    DoctorContext,
     DoctorFinding,
-    Examination,
     not_tried,
     warning,
     wrong,
@@ -40,17 +40,17 @@ from comity.node.maintenance.restores import restore_findings
 from comity.node.messages.commands import for_coalition
 from comity.node.messages.escaping import word
 from comity.node.node_dir.expiry_dismissals import let_end
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 
 _OF_ONE_OUT: Final = ("coalition", "membership", "certificate", "store")
 """The checks that can say why a coalition is out."""
 
 
-def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
+def examine(home: NodeDirectory, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
     """Run every check that can be tried, for each coalition of a home. The findings are in the order of `CHECKS`."""
-    coalitions: dict[Home, HomeCoalition] = {}
-    out: dict[Home, tuple[str, str]] = {}
+    coalitions: dict[NodeDirectory, CoalitionMembership] = {}
+    out: dict[NodeDirectory, tuple[str, str]] = {}
     # The checks of the files say what is wrong with them.
     with suppress(ConfigError, OSError):
         coalitions, out = (
@@ -89,9 +89,9 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
     return sorted(dict.fromkeys(merged), key=lambda finding: CHECKS.index(finding.check))
 
 
-def _why_out(home: Home, problem: str, clock: Clock) -> list[DoctorFinding]:
+def _why_out(home: NodeDirectory, problem: str, clock: Clock) -> list[DoctorFinding]:
     """The findings of a coalition that is out. The node has not opened its store, even if it runs."""
-    examined = Examination(home, clock, {}, entered=True)
+    examined = DoctorContext(home, clock, {}, entered=True)
     checks = (
         doctor_node_dir.settings,
         doctor_node_dir.keys,
@@ -107,8 +107,8 @@ def _why_out(home: Home, problem: str, clock: Clock) -> list[DoctorFinding]:
     return [wrong("coalition", text), *reasons]
 
 
-def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
-    examined = Examination(home, clock, environment)
+def _examine(home: NodeDirectory, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
+    examined = DoctorContext(home, clock, environment)
     findings = [*doctor_node_dir.home(examined)]
     if not examined.entered:
         return [
@@ -144,7 +144,7 @@ def _to_finding(problem: HealthProblem) -> DoctorFinding:
     return replace(finding, sentence=f"{text[:1].upper()}{text[1:]}.")
 
 
-def _with_health(examined: Examination, findings: list[DoctorFinding]) -> list[DoctorFinding]:
+def _with_health(examined: DoctorContext, findings: list[DoctorFinding]) -> list[DoctorFinding]:
     """Add the problems of the node's health, unless a check has said more about them. Tokens need no running node."""
     problems: list[HealthProblem] = examined.answers.get("status", {}).get("problems", [])
     if not examined.runs:

@@ -11,7 +11,7 @@ from comity.attestation.authority.epochs import EpochState
 from comity.node.clock import Clock
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.node_dir.config import Config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import PublicKey
 
 Verdict: TypeAlias = Literal["ok", "warning", "wrong", "not tried"]
@@ -71,7 +71,7 @@ class DoctorFinding:
 
 
 @dataclass(slots=True)
-class Examination:
+class DoctorContext:
     """The facts about a home that earlier checks have found, for the checks that need them.
 
     Attributes:
@@ -84,7 +84,7 @@ class Examination:
         is_up: whether the home's node runs. It may not answer, because it is starting or busy.
     """
 
-    home: Home
+    home: NodeDirectory
     clock: Clock
     environment: Mapping[str, str]
     entered: bool = False
@@ -122,7 +122,7 @@ class Examination:
         return f"comity key renew --home {self.home.word}{named}"
 
 
-Check: TypeAlias = Callable[[Examination], Iterable[DoctorFinding]]
+Check: TypeAlias = Callable[[DoctorContext], Iterable[DoctorFinding]]
 
 
 def ok(check: str, sentence: str, about: str = "") -> DoctorFinding:

@@ -18,7 +18,14 @@ from typing import Any, Final
 from comity.attestation.policy.engine import engine_problem
 from comity.node.client.expiry_schemas import FREE_BYTES_MIN, FREE_BYTES_WARN
 from comity.node.coalition.epoch_signing import epoch_of
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
+from comity.node.maintenance.doctor_findings import (
+    DoctorContext,
+    DoctorFinding,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
 from comity.node.maintenance.service_unit import SYSTEM_UNITS, find_linked_units
 from comity.node.messages.escaping import word
 from comity.node.node_dir.address import bind_problem, host_and_port
@@ -35,7 +42,7 @@ _DECLINED: Final = "clock"
 _MISSING: Final = "The package is not installed. Install it from Comity's source directory."
 
 
-def clock(examined: Examination) -> list[DoctorFinding]:
+def clock(examined: DoctorContext) -> list[DoctorFinding]:
     """Compare the clock with signed times, with the node's clock, and with the reasons why members gave no vote."""
     now = examined.clock.now()
     set_it = "timedatectl set-ntp true"
@@ -77,7 +84,7 @@ def clock(examined: Examination) -> list[DoctorFinding]:
     ]
 
 
-def packages(_: Examination) -> Iterator[DoctorFinding]:
+def packages(_: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the packages of a node are installed, and that pinned packages have the pinned version."""
     problems: list[DoctorFinding] = []
     mended = "pip install '/path/to/comity[node]'"
@@ -122,7 +129,7 @@ def _version(name: str) -> str | None:
         return None
 
 
-def environment(examined: Examination) -> list[DoctorFinding]:
+def environment(examined: DoctorContext) -> list[DoctorFinding]:
     """Warn of variables that change how the network library sends."""
     yamux = {name: value for name, value in examined.environment.items() if name.startswith(YAMUX_PREFIX)}
     strange = sorted(name for name, value in yamux.items() if YAMUX_MEASURED.get(name) != value)
@@ -140,7 +147,7 @@ def environment(examined: Examination) -> list[DoctorFinding]:
     return [ok("environment", text)]
 
 
-def check_service_unit(examined: Examination, units: Path = SYSTEM_UNITS) -> Iterator[DoctorFinding]:
+def check_service_unit(examined: DoctorContext, units: Path = SYSTEM_UNITS) -> Iterator[DoctorFinding]:
     """Warn if systemd reads its unit from the node directory."""
     for unit in find_linked_units(examined.home, units):
         text = (
@@ -151,7 +158,7 @@ def check_service_unit(examined: Examination, units: Path = SYSTEM_UNITS) -> Ite
         yield warning("home", text, f"{copy} && sudo systemctl reenable {word(unit.name)}", about=unit.name)
 
 
-def port(examined: Examination) -> Iterator[DoctorFinding]:
+def port(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the node has its ports, or could have them."""
     if examined.config is None:
         yield not_tried("port", "Requires valid settings.")
@@ -197,7 +204,7 @@ def port_problem(check: str, key: str, host: str, number: int, about: str = "") 
         yield wrong(check, text, f"ss -ltnp 'sport = :{number}'", about)
 
 
-def disk(examined: Examination) -> list[DoctorFinding]:
+def disk(examined: DoctorContext) -> list[DoctorFinding]:
     place = examined.store.parent if examined.store is not None else examined.home.path
     try:
         free = shutil.disk_usage(place).free
@@ -213,7 +220,7 @@ def disk(examined: Examination) -> list[DoctorFinding]:
     return [ok("disk", text)]
 
 
-def store(examined: Examination) -> list[DoctorFinding]:
+def store(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the store's file is private, is a store, and has a schema that this release reads."""
     path = examined.store
     if path is None:

@@ -11,13 +11,20 @@ from typing import Any, Final
 
 from comity.attestation.authority.signing import key_id
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
-from comity.node.client.governance_schemas import DecisionTrialForm, DraftForm
+from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.problems import first_of
 from comity.node.clock import HOUR_S
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.epoch_signing import epoch_of
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
+from comity.node.maintenance.doctor_findings import (
+    DoctorContext,
+    DoctorFinding,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
 from comity.node.maintenance.doctor_machine import is_set_back, newest_epoch
 from comity.node.messages.escaping import word
 from comity.node.node_dir.node_directory import NODE_KEY
@@ -44,13 +51,13 @@ _DOWN: Final = "Requires a running node."
 _SILENT: Final = "The node is running but not responding."
 
 
-def _client(examined: Examination) -> NodeClient:
+def _client(examined: DoctorContext) -> NodeClient:
     home = examined.home
     coalition = read_coalition(home.coalition).coalition if home.has_several else None
     return NodeClient.of_home(home.path, "reader", TIMEOUT_S).within((coalition or b"").hex())
 
 
-def answering(examined: Examination) -> list[DoctorFinding]:
+def answering(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the node answers on its socket, and keep its answers for other checks."""
     examined.is_up = has_process(examined.home.path)
     began = examined.clock.now()
@@ -100,7 +107,7 @@ def answering(examined: Examination) -> list[DoctorFinding]:
     return [ok("node", f"The node has been running since {date_of(status['started'])} and is voting.")]
 
 
-def epoch(examined: Examination) -> list[DoctorFinding]:
+def epoch(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the coalition file has the epoch that the node decides by."""
     file = examined.file
     if file is None or file.coalition is None:
@@ -153,7 +160,7 @@ def epoch(examined: Examination) -> list[DoctorFinding]:
     ]
 
 
-def peers(examined: Examination) -> Iterator[DoctorFinding]:
+def peers(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Say for each other member whether it is reachable, since when, and at which addresses it is dialled."""
     if not examined.runs:
         yield not_tried("peer", _DOWN)
@@ -194,7 +201,7 @@ def peers(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("peer", sentence) if is_sound else warning("peer", sentence, "comity node status")
 
 
-def quorum(examined: Examination) -> list[DoctorFinding]:
+def quorum(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that enough members are reachable to decide something."""
     if not examined.runs:
         return [not_tried("quorum", _DOWN)]
@@ -218,7 +225,7 @@ def quorum(examined: Examination) -> list[DoctorFinding]:
     return [wrong("quorum", f"{text}.", "comity node status --until quorum")]
 
 
-def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
+def witnessed(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the disk was not set back, and say how far the node's log is witnessed."""
     log = examined.answers.get("status", {}).get("log")
     path, key = examined.store, examined.keys.get(NODE_KEY)
@@ -255,7 +262,7 @@ def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
             yield warning("log", text, "comity node status --json", about=witness["witness"])
 
 
-def credentials(examined: Examination) -> Iterator[DoctorFinding]:
+def credentials(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Warn of credentials with unknown classes, and of a missing one for automation. The health has their ends."""
     if not examined.runs:
         yield not_tried("credentials", _DOWN)
@@ -299,7 +306,7 @@ def _realm(credential: Any) -> str:
     return PRODUCTION if PRODUCTION in realms else realms[0]
 
 
-def owner_policy(examined: Examination) -> Iterator[DoctorFinding]:
+def owner_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the organization's owner policy names existing data classes."""
     if not examined.runs:
         yield not_tried("owner_policy", _DOWN)
@@ -324,7 +331,7 @@ def owner_policy(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("owner_policy", "All data classes listed in the owner policy exist.")
 
 
-def ends(examined: Examination) -> list[DoctorFinding]:
+def ends(examined: DoctorContext) -> list[DoctorFinding]:
     """The node's health replaces this finding if an offer, a waiver, an agreement or a code review ends."""
     return [
         ok("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")
@@ -333,17 +340,19 @@ def ends(examined: Examination) -> list[DoctorFinding]:
     ]
 
 
-def outdated(examined: Examination) -> Iterator[DoctorFinding]:
+def outdated(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Name the assets that were made or copied under an earlier policy, and that the present one does not allow."""
     if not examined.runs or examined.file is None:
         return
     wanted = epoch_of(examined.file.epochs[-1]).policies
     bodies = {sha256(r.body_bytes): r.body_bytes for r in examined.file.of_kind("policy") if r.body_bytes}
-    draft = DraftForm([base64.b64encode(bodies[digest]).decode() for digest in wanted if digest in bodies])
+    draft = DraftPolicies(
+        [base64.b64encode(bodies[digest]).decode() for digest in wanted if digest in bodies]
+    )
     try:
         client = _client(examined)
         # No decision is that new, so none is judged again.
-        versions = client.try_decisions(DecisionTrialForm(draft, INT_MAX)).outdated
+        versions = client.try_decisions(DecisionTrialRequest(draft, INT_MAX)).outdated
     except (NodeError, ConfigError) as exc:
         yield not_tried(
             "policies", f"Can't check for assets that were written under an earlier policy: {exc}"
@@ -368,7 +377,7 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
             yield warning("published", f"{text} Delete the copy.", about=version.asset)
 
 
-def exports(examined: Examination) -> Iterator[DoctorFinding]:
+def exports(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Name the closed exports with undecided columns, and the assets with personal columns that nothing reads."""
     if not examined.runs:
         yield not_tried("exports", _DOWN)

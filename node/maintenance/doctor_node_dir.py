@@ -28,18 +28,31 @@ from comity.node.coalition.file_verification import verified
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.name_warnings import epoch_warnings
 from comity.node.coalition.next_epoch_drafts import ballot_key_of
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
+from comity.node.maintenance.doctor_findings import (
+    DoctorContext,
+    DoctorFinding,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
 from comity.node.maintenance.key_renewal import has_dropped_key
 from comity.node.messages.escaping import word
 from comity.node.node_dir.config import Config, read_config
 from comity.node.node_dir.keystore import is_encrypted, load_key
-from comity.node.node_dir.node_directory import BALLOT_KEY, NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
+from comity.node.node_dir.node_directory import (
+    BALLOT_KEY,
+    NODE_KEY,
+    ORGANIZATION_KEY,
+    TRANSPORT_KEY,
+    NodeDirectory,
+)
 from comity.node.node_dir.private_files import InsecurePermissionsError, read_file
 from comity.node.node_dir.remembered_devices import is_confirmed, remembered
 from comity.node.node_dir.sealing_secrets import files_for_backup, sealing_secret
 from comity.node.node_dir.secret_files import read_bearer_token, read_secret
 from comity.node.node_dir.tokens import read_tokens
-from comity.node.node_dir.wildcard_copies import Note
+from comity.node.node_dir.wildcard_copies import WildcardCopy
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.editions import engine_for
 from comity.protocol.errors import ConfigError, DecodeError
@@ -50,7 +63,7 @@ NOTE_BYTES_MAX: Final = 65_536
 """A note names one asset, two paths and the data classes."""
 
 
-def home(examined: Examination) -> list[DoctorFinding]:
+def home(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the home exists, and that only this user may look into it."""
     place = examined.home
     if not place.path.is_dir() or (os.access(place.path, os.R_OK | os.X_OK) and place.is_free()):
@@ -79,7 +92,7 @@ def home(examined: Examination) -> list[DoctorFinding]:
     return [ok("home", f"{place.path} is accessible only to its owner.")]
 
 
-def settings(examined: Examination) -> list[DoctorFinding]:
+def settings(examined: DoctorContext) -> list[DoctorFinding]:
     try:
         examined.config = config = read_config(examined.home.config)
     except ConfigError as exc:
@@ -91,7 +104,7 @@ def settings(examined: Examination) -> list[DoctorFinding]:
     return [ok("settings", text)]
 
 
-def keys(examined: Examination) -> Iterator[DoctorFinding]:
+def keys(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the keys of a running node exist, are private, and match their public files."""
     problems: list[DoctorFinding] = []
     for name in (NODE_KEY, TRANSPORT_KEY, *(kept.stem for kept in examined.home.ballot_keys())):
@@ -112,7 +125,7 @@ def keys(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("keys", "The node key and the transport key are present and private.")
 
 
-def organization_key(examined: Examination) -> list[DoctorFinding]:
+def organization_key(examined: DoctorContext) -> list[DoctorFinding]:
     """Warn if the organization's key is in the home without encryption. A running node never needs it."""
     path = examined.home.key(ORGANIZATION_KEY)
     if not path.exists():
@@ -139,7 +152,7 @@ def organization_key(examined: Examination) -> list[DoctorFinding]:
     return [warning("organization_key", text, f"mv {word(path)} DIRECTORY")]
 
 
-def _remembered_key(home: Home) -> DoctorFinding:
+def _remembered_key(home: NodeDirectory) -> DoctorFinding:
     """Check the address of the organization's key, if there is one. The device is not touched."""
     cure = f"comity key show ADDRESS --remember --home {home.word}"
     try:
@@ -163,7 +176,7 @@ def _remembered_key(home: Home) -> DoctorFinding:
     return ok("organization_key", text)
 
 
-def tokens(examined: Examination) -> list[DoctorFinding]:
+def tokens(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the tokens of the local API, and the secrets that the settings name, exist and are private."""
     try:
         read_tokens(examined.home)
@@ -184,7 +197,7 @@ def tokens(examined: Examination) -> list[DoctorFinding]:
     return [ok("tokens", "Each role has an API token.")]
 
 
-def card(examined: Examination) -> list[DoctorFinding]:
+def card(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the card, which others get, has the same names and keys as the home."""
     restore = f"tar xf BACKUP -C {examined.home.word} card.toml"
     try:
@@ -219,7 +232,7 @@ def card(examined: Examination) -> list[DoctorFinding]:
 # The coalition
 
 
-def coalition(examined: Examination) -> list[DoctorFinding]:
+def coalition(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the coalition file exists, that its coalition is founded, and that every record in it verifies."""
     path = examined.home.coalition
     if not path.exists():
@@ -250,7 +263,7 @@ def coalition(examined: Examination) -> list[DoctorFinding]:
     ]
 
 
-def membership(examined: Examination) -> list[DoctorFinding]:
+def membership(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the newest epoch lists the organization with the key on its card."""
     file, config = examined.file, examined.config
     if file is None or config is None:
@@ -286,7 +299,7 @@ def membership(examined: Examination) -> list[DoctorFinding]:
     return [ok("membership", text)]
 
 
-def _lacks_ballot_key(examined: Examination, file: CoalitionFile, config: Config) -> bool:
+def _lacks_ballot_key(examined: DoctorContext, file: CoalitionFile, config: Config) -> bool:
     """Whether no node of the organization has a key that speaks for it in ballots."""
     epoch, member = examined.epoch, config.member
     named = ballot_key_of(epoch_of(file.epochs[-1]), member)
@@ -299,7 +312,7 @@ def _lacks_ballot_key(examined: Examination, file: CoalitionFile, config: Config
     return record is None or not epoch.is_voice(member, key_id(own), record.header.key, record)
 
 
-def certificate(examined: Examination) -> list[DoctorFinding]:
+def certificate(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the node's certificate is for its keys, is in force, and does not end soon."""
     file, config = examined.file, examined.config
     if file is None or config is None or not {NODE_KEY, TRANSPORT_KEY} <= examined.keys.keys():
@@ -354,7 +367,7 @@ def certificate(examined: Examination) -> list[DoctorFinding]:
     ]
 
 
-def engine(examined: Examination) -> list[DoctorFinding]:
+def engine(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the epoch accepts an engine of this release."""
     if examined.file is None:
         return [not_tried("engine", "Requires an established coalition.")]
@@ -374,7 +387,7 @@ def engine(examined: Examination) -> list[DoctorFinding]:
     return [wrong("engine", problem, "pip install '/path/to/comity[node]'")]
 
 
-def policies(examined: Examination) -> Iterator[DoctorFinding]:
+def policies(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that policies in force name only members as observers, have no entries that never apply, and can seal."""
     if examined.file is None:
         yield not_tried("policies", "Requires an established coalition.")
@@ -411,7 +424,7 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
             )
 
 
-def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
+def unpublished_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Warn if the policy in the current folder's project differs from the organization's own policy in force."""
     path = Path(RULES_FOLDER, POLICY_FILE)
     if examined.file is None or len(examined.file.in_force) > 1 or not path.is_file():
@@ -430,7 +443,7 @@ def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
         yield warning("policies", text, "comity policy publish")
 
 
-def observation(examined: Examination) -> list[DoctorFinding]:
+def observation(examined: DoctorContext) -> list[DoctorFinding]:
     """Name the assets for which no policy is enforced, in case somebody has forgotten them."""
     try:
         observed = read_observed(examined.home.path)
@@ -446,12 +459,12 @@ CHECKS_OF_FILES: Final = (settings, keys, organization_key, tokens, card, observ
 CHECKS_OF_COALITION: Final = (coalition, membership, certificate, engine, policies, unpublished_policy)
 
 
-def published(examined: Examination) -> Iterator[DoctorFinding]:
+def published(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Warn of assets that partners can read only because a wildcard in `publish` matches them."""
     has_warned = False
     for path in sorted(examined.home.given_away.glob("*.json")):
         try:
-            note = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=Note)
+            note = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=WildcardCopy)
         except (ConfigError, msgspec.DecodeError) as exc:
             has_warned = True
             yield warning(

@@ -10,8 +10,15 @@ from http import HTTPStatus
 from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
-from comity.node.node_dir.oidc_client import Provider, ProviderError
+from comity.node.maintenance.doctor_findings import (
+    DoctorContext,
+    DoctorFinding,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
+from comity.node.node_dir.oidc_client import OidcProvider, ProviderError
 from comity.node.os_utils.outgoing_http import route_to
 from comity.protocol.errors import ConfigError
 
@@ -22,7 +29,7 @@ _PATH: Final = "/api/people"
 """Without a session, only the page of a node answers it with `session_ended`."""
 
 
-def page(examined: Examination) -> list[DoctorFinding]:
+def page(examined: DoctorContext) -> list[DoctorFinding]:
     """Ask for the page as a browser does, at the address that the settings state."""
     config = examined.config
     if config is None:
@@ -40,7 +47,7 @@ def page(examined: Examination) -> list[DoctorFinding]:
     return [ok("page", f"The web UI is reachable at {config.page_address}")]
 
 
-def login(examined: Examination) -> list[DoctorFinding]:
+def login(examined: DoctorContext) -> list[DoctorFinding]:
     """Ask the provider that the settings name, as the page does."""
     config = examined.config
     if config is None:
@@ -54,7 +61,7 @@ def login(examined: Examination) -> list[DoctorFinding]:
             )
         ]
     try:
-        Provider(examined.home.path, config).try_client()
+        OidcProvider(examined.home.path, config).try_client()
     except ConfigError as exc:
         return [wrong("login", exc)]
     except ProviderError as exc:

@@ -8,7 +8,14 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.client.expiry_schemas import NOTICE_S
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
+from comity.node.maintenance.doctor_findings import (
+    DoctorContext,
+    DoctorFinding,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
 from comity.node.maintenance.doctor_machine import port_problem
 from comity.node.node_dir.address import host_and_port
 from comity.node.node_dir.worker_certificates import hosts_in, names_of, server_certificate
@@ -21,7 +28,7 @@ PROCESSES: Final = Path("/proc")
 DAGSTER: Final = b"dagster"
 
 
-def workers(examined: Examination) -> Iterator[DoctorFinding]:
+def workers(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check the port for workers, its certificate, and the files of their tokens."""
     config = examined.config
     if config is None:
@@ -40,7 +47,7 @@ def workers(examined: Examination) -> Iterator[DoctorFinding]:
         )
 
 
-def _port(examined: Examination) -> Iterator[DoctorFinding]:
+def _port(examined: DoctorContext) -> Iterator[DoctorFinding]:
     if examined.runs or examined.is_up or examined.config is None:
         # A node that runs has the port: it does not start without it.
         return
@@ -48,7 +55,7 @@ def _port(examined: Examination) -> Iterator[DoctorFinding]:
     yield from port_problem("workers", "`listen` under [workers]", host, number, about="port")
 
 
-def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
+def _certificate(examined: DoctorContext) -> Iterator[DoctorFinding]:
     config, home = examined.config, examined.home
     if config is None or not (config.workers_certificate_file or home.worker_server.exists()):
         # The node makes its own when it starts.
@@ -79,14 +86,14 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("workers", text, command, about="certificate")
 
 
-def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
+def _tokens(examined: DoctorContext) -> Iterator[DoctorFinding]:
     try:
         list_tokens(examined.home)
     except ConfigError as exc:
         yield wrong("workers", exc, about="tokens")
 
 
-def separation(examined: Examination) -> list[DoctorFinding]:
+def separation(examined: DoctorContext) -> list[DoctorFinding]:
     """Look for processes of Dagster that run as the owner of the keys, or as root, and so can read the keys.
 
     This sees the processes of this machine at this moment, by the word `dagster` in their command line.

@@ -12,18 +12,18 @@ from typing import Any
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.credentials import widened
 from comity.attestation.authority.signing import key_id
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.node.client import pool_client
-from comity.node.client.expiry_schemas import Ending
+from comity.node.client.expiry_schemas import ExpiringItem
 from comity.node.clock import DAY_S, HOUR_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.epoch_signing import certify, epoch_of
 from comity.node.maintenance.key_renewal import add_to_file, is_genuine
 from comity.node.node_dir import worker_tokens
-from comity.node.signing.context import BEFORE_S, Hand, body_of, credential_body, decoded, now
+from comity.node.signing.context import BEFORE_S, SigningContext, body_of, credential_body, decoded, now
 from comity.node.signing.counterparts import known_records, revoked_by
 from comity.node.signing.credentials import sequence_number
 from comity.protocol.bodies.governance import Credential, NodeCertificate, OwnerPolicy
@@ -32,21 +32,21 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def next_end(ending: Ending) -> int:
+def next_end(ending: ExpiringItem) -> int:
     """The end of a successor that lives as many days."""
     life = ending.ends - ending.began
     return now() + (round(life / DAY_S) * DAY_S or life)
 
 
 def signed_successors(
-    hand: Hand, author: Author, endings: Sequence[Ending]
-) -> list[tuple[Ending, SignedRecord, int]]:
+    hand: SigningContext, author: SigningIdentity, endings: Sequence[ExpiringItem]
+) -> list[tuple[ExpiringItem, SignedRecord, int]]:
     """Sign for the organization in one coalition. Returns each ending with its successor and the new end.
 
     Raises:
         ConfigError: the organization has not signed a record, or has revoked it.
     """
-    signed: list[tuple[Ending, SignedRecord, int]] = []
+    signed: list[tuple[ExpiringItem, SignedRecord, int]] = []
     certificates = known_records(hand, "node_certificate", author.member)
     node_key, consents = read_card(hand.home.card).node_key, [e for e in endings if e.kind == "consent"]
     for ending in sorted(endings, key=lambda ending: ending.kind != "certificate"):
@@ -76,7 +76,7 @@ def signed_successors(
     return signed
 
 
-def _own_record(hand: Hand, ending: Ending) -> SignedRecord:
+def _own_record(hand: SigningContext, ending: ExpiringItem) -> SignedRecord:
     record, file = decoded(base64.b64decode(ending.record), ending.what), hand.coalition()
     member = hand.config().member
     is_own = (
@@ -89,7 +89,7 @@ def _own_record(hand: Hand, ending: Ending) -> SignedRecord:
     return record
 
 
-def _directory(hand: Hand, credential: SignedRecord | None = None) -> KeyDirectory:
+def _directory(hand: SigningContext, credential: SignedRecord | None = None) -> KeyDirectory:
     """The members' keys, and those of a credential's chain."""
     if credential is None:
         directory = KeyDirectory()
@@ -101,7 +101,9 @@ def _directory(hand: Hand, credential: SignedRecord | None = None) -> KeyDirecto
     return directory
 
 
-def _with_certificate(ending: Ending, certificates: Sequence[SignedRecord], credential: Credential) -> int:
+def _with_certificate(
+    ending: ExpiringItem, certificates: Sequence[SignedRecord], credential: Credential
+) -> int:
     """If the node's credential has lasted as long as a certificate: the end of a later one. Otherwise 0."""
     bodies = [decode_body(record, NodeCertificate) for record in certificates]
     if not any(abs(body.not_after - ending.ends) < HOUR_S for body in bodies):
@@ -111,7 +113,7 @@ def _with_certificate(ending: Ending, certificates: Sequence[SignedRecord], cred
 
 
 def _extended_consents(
-    author: Author, record: SignedRecord, endings: Sequence[Ending]
+    author: SigningIdentity, record: SignedRecord, endings: Sequence[ExpiringItem]
 ) -> tuple[SignedRecord, dict[str, int]]:
     """The owner policy with its rules and its other consents as they are, and the new ends by data class."""
     body, ends = body_of(record, OwnerPolicy, "an owner policy"), {e.name: next_end(e) for e in endings}
@@ -125,7 +127,7 @@ def _extended_consents(
     return author.write("owner_policy", renewed, now(), name=record.header.name, number=number), ends
 
 
-def _successor(author: Author, record: SignedRecord, end: int, begin: int = 0) -> SignedRecord:
+def _successor(author: SigningIdentity, record: SignedRecord, end: int, begin: int = 0) -> SignedRecord:
     body, header = decode_body(record), record.header
     changes: dict[str, Any] = {"salt": NO_SALT, "not_after": end}
     if hasattr(body, "not_before"):
@@ -146,7 +148,7 @@ def _successor(author: Author, record: SignedRecord, end: int, begin: int = 0) -
     )
 
 
-def deliver(hand: Hand, records: Sequence[SignedRecord], *, is_running: bool) -> None:
+def deliver(hand: SigningContext, records: Sequence[SignedRecord], *, is_running: bool) -> None:
     """Give records to the node. Certificates also go into the coalition file, and so does all for a stopped node.
 
     Raises:
@@ -162,7 +164,7 @@ def deliver(hand: Hand, records: Sequence[SignedRecord], *, is_running: bool) ->
             hand.deliver(record, None)
 
 
-def renew_as_holder(hand: Hand, ending: Ending, key: Path) -> tuple[SignedRecord, int]:
+def renew_as_holder(hand: SigningContext, ending: ExpiringItem, key: Path) -> tuple[SignedRecord, int]:
     """Sign a delegation, review or approval again, under the newest credential of the key that signed it.
 
     Raises:
@@ -196,7 +198,7 @@ def renew_as_holder(hand: Hand, ending: Ending, key: Path) -> tuple[SignedRecord
     return successor, end
 
 
-def renew_offer(hand: Hand, ending: Ending) -> int:
+def renew_offer(hand: SigningContext, ending: ExpiringItem) -> int:
     """Have the node check and offer the same table again, with the same options.
 
     Raises:
@@ -212,7 +214,7 @@ def renew_offer(hand: Hand, ending: Ending) -> int:
     return pool_client.offer(client, form).entry.until
 
 
-def renew_token(hand: Hand, ending: Ending) -> int:
+def renew_token(hand: SigningContext, ending: ExpiringItem) -> int:
     """Let a worker keep its token."""
     end = next_end(ending)
     worker_tokens.extend(hand.home, ending.name, now(), end)

@@ -12,11 +12,11 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
-from comity.node.node_dir.signing_devices import KeyName
-from comity.node.signing.context import Hand, now
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.signing_devices import KeyReference
+from comity.node.signing.context import SigningContext, now
 from comity.node.store.snapshot import records_of_kind
-from comity.protocol.bodies.execution import Actuation, Observation
+from comity.protocol.bodies.execution import MaterializationRecord, Observation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
@@ -24,7 +24,9 @@ from comity.protocol.serialization.envelope import SignedRecord
 CLAIM: Final = "foreign_lineage"
 
 
-def lineage_notes(hand: Hand, old: Home, organization_key: KeyName | None) -> list[SignedRecord]:
+def lineage_notes(
+    hand: SigningContext, old: NodeDirectory, organization_key: KeyReference | None
+) -> list[SignedRecord]:
     """The notes about versions of this organization whose content the old coalition has, and that have none yet.
 
     Raises:
@@ -58,13 +60,13 @@ def lineage_notes(hand: Hand, old: Home, organization_key: KeyName | None) -> li
     return notes
 
 
-def _records(home: Home, kind: str, coalition: bytes, member: str) -> list[SignedRecord]:
+def _records(home: NodeDirectory, kind: str, coalition: bytes, member: str) -> list[SignedRecord]:
     path = home.store_at(read_config(home.config).store)
     return records_of_kind(path, kind, coalition=coalition, member=member)
 
 
 def _content(record: SignedRecord) -> tuple[str, str, bytes]:
     """Asset, partition and digest of a version. Versions that no digest binds are told apart by their id."""
-    body = decode_body(record, Actuation)
+    body = decode_body(record, MaterializationRecord)
     is_bound = body.content.bound_by != "nothing"
     return body.asset, body.partition, body.content.digest if is_bound else record.id

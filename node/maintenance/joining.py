@@ -21,9 +21,9 @@ from comity.node.coalition.memberships import require_new_name
 from comity.node.coalition.next_epoch_drafts import card_with_new_key
 from comity.node.maintenance.coalition_file_sync import keep_coalition
 from comity.node.messages.escaping import word
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.os_utils.process_lock import has_process
-from comity.node.signing.context import Hand, now
+from comity.node.signing.context import SigningContext, now
 from comity.protocol.errors import ConfigError, VerificationError
 
 
@@ -64,7 +64,7 @@ class JoinResult:
     is_further: bool
 
 
-def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> JoinResult:
+def join_coalition(hand: SigningContext, path: Path, fingerprint: str | None) -> JoinResult:
     """Check a coalition file, and take its records into the home, except an epoch that lacks signatures.
 
     Raises:
@@ -111,7 +111,7 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> JoinResul
     return JoinResult(merged, changed, left, is_sent, problem, is_further=is_new and bool(hand.home.within))
 
 
-def _is_broken(home: Home) -> bool:
+def _is_broken(home: NodeDirectory) -> bool:
     """Whether the file of a coalition that is out has to be replaced. Its store still knows the epochs."""
     if not home.has_several:
         return False
@@ -141,7 +141,7 @@ def _verify_fingerprint(fingerprint: str, file: CoalitionFile, path: Path) -> No
         raise VerificationError(exc.reason, f"Don't join with this file: {exc.detail}") from exc
 
 
-def _unsigned(file: CoalitionFile, path: Path, hand: Hand, member: str) -> UnsignedEpoch | None:
+def _unsigned(file: CoalitionFile, path: Path, hand: SigningContext, member: str) -> UnsignedEpoch | None:
     missing = draft_unsigned(file)
     if file.draft is None or not missing:
         return None

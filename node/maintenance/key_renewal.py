@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.signing import SigningKey, key_id
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.node.client import NodeError, NodeNotRunningError
@@ -37,10 +37,16 @@ from comity.node.node_dir.keystore import (
     load_seed,
     write_companion,
 )
-from comity.node.node_dir.node_directory import BALLOT_KEY, NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
+from comity.node.node_dir.node_directory import (
+    BALLOT_KEY,
+    NODE_KEY,
+    ORGANIZATION_KEY,
+    TRANSPORT_KEY,
+    NodeDirectory,
+)
 from comity.node.node_dir.private_files import write_file
-from comity.node.node_dir.signing_devices import KeyName
-from comity.node.signing.context import PREFIX_MIN, Hand, now
+from comity.node.node_dir.signing_devices import KeyReference
+from comity.node.signing.context import PREFIX_MIN, SigningContext, now
 from comity.node.signing.counterparts import hands_of, known_records, revoked_by
 from comity.node.signing.credentials import revocation_of, sequence_number
 from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey
@@ -90,7 +96,7 @@ class KeyRenewal:
 
 
 @dataclass(frozen=True, slots=True)
-class RecordsInForce:
+class ActiveRecords:
     """The records of an organization that have neither ended nor been revoked.
 
     Attributes:
@@ -103,8 +109,8 @@ class RecordsInForce:
 
 
 def renew(
-    hand: Hand,
-    organization_key: KeyName | None,
+    hand: SigningContext,
+    organization_key: KeyReference | None,
     *,
     days: int,
     again: Sequence[str] = (),
@@ -147,7 +153,7 @@ def renew(
         kept = valid[within] if keeps else None
         certificate = kept or certify(author, newer, now(), days=days, number=sequence_number())
         own = [record for record in wanted if record.header.coalition == author.coalition]
-        records = RecordsInForce(held[within].counting, own)
+        records = ActiveRecords(held[within].counting, own)
         signed.append(_sign(within, author, (card, newer), certificate, records, taken))
     # Nothing is written before the last signature: the organization's key may be in a device that fails.
     _stage(hand.home, seeds, taken)
@@ -184,11 +190,11 @@ class _RenewalRecords:
 
 
 def _sign(
-    hand: Hand,
-    author: Author,
+    hand: SigningContext,
+    author: SigningIdentity,
     cards: tuple[Card, Card],
     certificate: SignedRecord,
-    held: RecordsInForce,
+    held: ActiveRecords,
     taken: KeyTheft | None,
 ) -> _RenewalRecords:
     """Sign one coalition's records for the newer of two cards. All records in `held.void` are signed again."""
@@ -211,7 +217,7 @@ def _sign(
 
 
 def _newer_card(
-    card: Card, staged: Mapping[str, SigningKey], author: Author, present: Collection[PublicKey]
+    card: Card, staged: Mapping[str, SigningKey], author: SigningIdentity, present: Collection[PublicKey]
 ) -> Card:
     return replace(
         card,
@@ -222,7 +228,7 @@ def _newer_card(
     )
 
 
-def author_in(signer: Author, hand: Hand, named: KeyName | None) -> Author:
+def author_in(signer: SigningIdentity, hand: SigningContext, named: KeyReference | None) -> SigningIdentity:
     """The organization's author for one coalition. Raises: ConfigError: its key does not count there."""
     file = hand.coalition()
     author = replace(signer, coalition=file.coalition)
@@ -245,7 +251,7 @@ def author_in(signer: Author, hand: Hand, named: KeyName | None) -> Author:
     return author
 
 
-def _is_running(hand: Hand, *, needed: bool) -> bool:
+def _is_running(hand: SigningContext, *, needed: bool) -> bool:
     hand.await_start()
     try:
         hand.reader().status()
@@ -261,7 +267,7 @@ def _seed(path: Path) -> bytes:
     return load_seed(path) if path.exists() else secrets.token_bytes(SEED_BYTES)
 
 
-def _stage(home: Home, seeds: Mapping[str, bytes], taken: KeyTheft | None) -> None:
+def _stage(home: NodeDirectory, seeds: Mapping[str, bytes], taken: KeyTheft | None) -> None:
     """Write new keys beside the old ones."""
     for name, seed in seeds.items():
         path = _staged_key_path(home, name, taken)
@@ -271,7 +277,7 @@ def _stage(home: Home, seeds: Mapping[str, bytes], taken: KeyTheft | None) -> No
             create_key(path, seed=seed)
 
 
-def _staged_key_path(home: Home, name: str, taken: KeyTheft | None) -> Path:
+def _staged_key_path(home: NodeDirectory, name: str, taken: KeyTheft | None) -> Path:
     """Return the file of a new key before it replaces the old one.
 
     After a theft it is another file: the thief may also have a key that an earlier renewal had left beside the old one.
@@ -279,7 +285,7 @@ def _staged_key_path(home: Home, name: str, taken: KeyTheft | None) -> Path:
     return home.key(f"{name}.next" if taken is None else f"{name}.after-theft")
 
 
-def _keep_for_ballots(home: Home, taken: KeyTheft | None) -> None:
+def _keep_for_ballots(home: NodeDirectory, taken: KeyTheft | None) -> None:
     """Keep the old key of the node: the newest epoch may name it for ballots, or a draft of the next one.
 
     After a theft, remove all earlier keys.
@@ -297,7 +303,7 @@ def _keep_for_ballots(home: Home, taken: KeyTheft | None) -> None:
         write_companion(kept, key.public)
 
 
-def _put_in_place(home: Home, names: Sequence[str], taken: KeyTheft | None) -> None:
+def _put_in_place(home: NodeDirectory, names: Sequence[str], taken: KeyTheft | None) -> None:
     """Replace old keys by the new ones, and remove everything that is left of the old keys."""
     if names:
         _keep_for_ballots(home, taken)
@@ -312,7 +318,7 @@ def _put_in_place(home: Home, names: Sequence[str], taken: KeyTheft | None) -> N
         companion(left).unlink(missing_ok=True)
 
 
-def _counting_and_void(hand: Hand, member: str) -> RecordsInForce:
+def _counting_and_void(hand: SigningContext, member: str) -> ActiveRecords:
     """A record counts if it names an authority, or if a present key of the organization has signed it."""
     file, directory = hand.coalition(), KeyDirectory()
     for epoch in file.epochs:
@@ -334,7 +340,7 @@ def _counting_and_void(hand: Hand, member: str) -> RecordsInForce:
         for r in records
         if r not in counting and r.id not in replaced and (r.header.kind, r.header.name) not in named
     ]
-    return RecordsInForce(_in_force(counting, revoked), _in_force(void, revoked))
+    return ActiveRecords(_in_force(counting, revoked), _in_force(void, revoked))
 
 
 def is_genuine(record: SignedRecord, directory: KeyDirectory) -> bool:
@@ -382,7 +388,7 @@ def _chosen_by_id(void: Sequence[SignedRecord], again: Sequence[str]) -> list[Si
     return wanted
 
 
-def has_dropped_key(home: Home) -> bool:
+def has_dropped_key(home: NodeDirectory) -> bool:
     """Whether the organization's key in the home was in force once, and is so in no coalition any more."""
     path = home.key(ORGANIZATION_KEY)
     with suppress(ConfigError):
@@ -393,7 +399,7 @@ def has_dropped_key(home: Home) -> bool:
     return False
 
 
-def held_credentials(hand: Hand, member: str) -> list[SignedRecord]:
+def held_credentials(hand: SigningContext, member: str) -> list[SignedRecord]:
     """Return an organization's credentials in the home's store that count, and are neither ended nor revoked.
 
     Raises:
@@ -409,7 +415,7 @@ def _credential_key(record: SignedRecord) -> PublicKey | None:
 
 
 def signed_again(
-    author: Author, record: SignedRecord, old_keys: Container[PublicKey], new_key: PublicKey
+    author: SigningIdentity, record: SignedRecord, old_keys: Container[PublicKey], new_key: PublicKey
 ) -> SignedRecord:
     """Sign a record again with the organization's current key. Credentials of the old keys go to `new_key`."""
     body = decode_body(record)
@@ -428,7 +434,7 @@ def signed_again(
     )
 
 
-def _certificates(hand: Hand, card: Card) -> list[SignedRecord]:
+def _certificates(hand: SigningContext, card: Card) -> list[SignedRecord]:
     """Return the certificates in force for any key that the card's node has or had, from the file and the store."""
     revoked = revoked_by(hand, card.member)
     in_force: list[SignedRecord] = []
@@ -439,7 +445,7 @@ def _certificates(hand: Hand, card: Card) -> list[SignedRecord]:
     return sorted(in_force, key=lambda record: record.id)
 
 
-def _valid_certificate(hand: Hand, file: CoalitionFile, card: Card) -> SignedRecord | None:
+def _valid_certificate(hand: SigningContext, file: CoalitionFile, card: Card) -> SignedRecord | None:
     """Return the certificate of the home's present keys, if a present key of the organization has signed it."""
     path = hand.home.key(NODE_KEY)
     # After an interrupted renewal, the card may name a key that is not in place yet.
@@ -454,14 +460,16 @@ def _key_of(certificate: SignedRecord) -> PublicKey:
     return decode_body(certificate, NodeCertificate).key
 
 
-def add_to_file(home: Home, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]) -> None:
+def add_to_file(
+    home: NodeDirectory, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]
+) -> None:
     """Add records to the coalition file. A node reads them from it when it starts."""
     members = with_node(file.members, card)
     known = {record.id: record for record in (*file.records, *records)}
     keep_coalition(home, CoalitionFile(file.name, file.made, members, tuple(known.values()), file.draft))
 
 
-def _publish(hand: Hand, records: Sequence[SignedRecord]) -> None:
+def _publish(hand: SigningContext, records: Sequence[SignedRecord]) -> None:
     """Let the running node publish records. It reads those that it does not take now when it starts."""
     client = hand.operator()
     for record in records:

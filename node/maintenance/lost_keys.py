@@ -11,8 +11,8 @@ from pathlib import Path
 
 from comity.node.maintenance.key_renewal import held_credentials, signed_again
 from comity.node.node_dir.keystore import load_holder_key
-from comity.node.node_dir.signing_devices import KeyName
-from comity.node.signing.context import Hand, credential_body, whole_subject
+from comity.node.node_dir.signing_devices import KeyReference
+from comity.node.signing.context import SigningContext, credential_body, whole_subject
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import revocation_of
 from comity.protocol.errors import ConfigError
@@ -36,7 +36,13 @@ class KeyReplacement:
 
 
 def replace_key(
-    hand: Hand, whose: str, new: Path | None, organization_key: KeyName | None, *, reason: str, since: int = 0
+    hand: SigningContext,
+    whose: str,
+    new: Path | None,
+    organization_key: KeyReference | None,
+    *,
+    reason: str,
+    since: int = 0,
 ) -> KeyReplacement:
     """Sign the records that all coalitions of the home need after the loss of a key. Nothing is published here.
 

@@ -17,11 +17,11 @@ from comity.node.coalition.epoch_signing import CERTIFICATE_DAYS, draft_genesis,
 from comity.node.coalition.file_verification import require_joinable
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.maintenance.coalition_file_sync import keep_coalition
-from comity.node.maintenance.new_node_directory import NewHome, make_home
-from comity.node.node_dir.keystore import Passphrase
-from comity.node.node_dir.node_directory import Home
-from comity.node.node_dir.signing_devices import KeyName
-from comity.node.signing.context import Hand, now, passphrase_from
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, make_home
+from comity.node.node_dir.keystore import PassphraseCallback
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.signing_devices import KeyReference
+from comity.node.signing.context import SigningContext, now, passphrase_from
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.node.signing.owner_records import owner_policy_record
 from comity.protocol.bodies.governance import Taxonomy
@@ -31,7 +31,7 @@ AUTOMATION: Final = "automation/dagster"
 
 
 @dataclass(frozen=True, slots=True)
-class NewCoalition:
+class CoalitionOptions:
     """The rules of a new coalition, and what its members allow from the start.
 
     Attributes:
@@ -54,7 +54,9 @@ class NewCoalition:
 
 
 def found_coalition(
-    wanted: NewCoalition, homes: Sequence[tuple[Home, NewHome]], passphrase: Passphrase | None = None
+    wanted: CoalitionOptions,
+    homes: Sequence[tuple[NodeDirectory, NodeDirectoryOptions]],
+    passphrase: PassphraseCallback | None = None,
 ) -> tuple[CoalitionFile, list[str]]:
     """Make the homes, and found the coalition of their organizations. Return its file, and notes for the user.
 
@@ -67,7 +69,7 @@ def found_coalition(
     ask = passphrase or passphrase_from(None)
     created = [make_home(home, options, ask) for home, options in homes]
     cards: list[Card] = [card for card, _ in created]
-    hands = [Hand(home, ask) for home, _ in homes]
+    hands = [SigningContext(home, ask) for home, _ in homes]
     keys = [options.organization_key for _, options in homes]
     drafter = hands[0].organization(keys[0], None)
     file = draft_genesis(wanted.name, cards, wanted.taxonomy, wanted.policies, drafter, now())
@@ -84,7 +86,7 @@ def found_coalition(
 
 
 def authority(
-    hand: Hand, wanted: NewCoalition, organization_key: KeyName | None = None
+    hand: SigningContext, wanted: CoalitionOptions, organization_key: KeyReference | None = None
 ) -> tuple[SignedRecord, ...]:
     """Sign a member's credential for the automation of its node, and its consent if it gives one.
 

@@ -6,13 +6,13 @@ import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
 
-from comity.node.client.audit_mode_file import EVERYTHING, Observed
+from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.maintenance.own_address import card_addresses
 from comity.node.node_dir.address import is_local, listen_address
 from comity.node.node_dir.config import Config, write_config
 from comity.node.node_dir.keystore import (
-    Passphrase,
+    PassphraseCallback,
     companion,
     create_key,
     is_encrypted,
@@ -24,18 +24,18 @@ from comity.node.node_dir.node_directory import (
     NODE_KEY,
     ORGANIZATION_KEY,
     TRANSPORT_KEY,
-    Home,
+    NodeDirectory,
     write_observed,
 )
 from comity.node.node_dir.remembered_devices import remember
-from comity.node.node_dir.signing_devices import Device, KeyName, key_place
+from comity.node.node_dir.signing_devices import KeyReference, SigningDevice, key_place
 from comity.node.node_dir.tokens import make_tokens
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)
-class NewHome:
+class NodeDirectoryOptions:
     """The values from which a home is made.
 
     Attributes:
@@ -54,13 +54,13 @@ class NewHome:
     addresses: tuple[str, ...] = ()
     namespaces: tuple[str, ...] = ()
     purpose: str = ""
-    organization_key: KeyName | None = None
+    organization_key: KeyReference | None = None
     encrypt: bool = False
     observe: bool = False
     require_published_rules: bool = False
 
 
-def require_new(home: Home, wanted: NewHome) -> Config:
+def require_new(home: NodeDirectory, wanted: NodeDirectoryOptions) -> Config:
     """Check that a home can be made, before anything is. Return its settings.
 
     Raises:
@@ -87,7 +87,9 @@ def require_new(home: Home, wanted: NewHome) -> Config:
     )
 
 
-def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card, list[str]]:
+def make_home(
+    home: NodeDirectory, wanted: NodeDirectoryOptions, passphrase: PassphraseCallback
+) -> tuple[Card, list[str]]:
     """Make a home. Return its card, and notes for the user.
 
     Raises:
@@ -103,7 +105,7 @@ def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card
             " HOST:PORT"
         )
     place = key_place(wanted.organization_key) if wanted.organization_key is not None else None
-    if isinstance(place, Device):
+    if isinstance(place, SigningDevice):
         if wanted.encrypt:
             raise ConfigError(
                 "--encrypt applies only to key files, but this key is stored in a signing device. Omit"
@@ -126,7 +128,7 @@ def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card
     )
     write_card(home.card, card)
     if wanted.observe:
-        write_observed(home, Observed((EVERYTHING,)))
+        write_observed(home, AuditModePatterns((EVERYTHING,)))
     # The settings are written last: a home that has them is complete.
     write_config(home.config, config)
     return read_card(home.card), notes
@@ -151,10 +153,10 @@ def _addresses_from_listen(listen: str, notes: list[str]) -> tuple[str, ...]:
 
 
 def _organization_key(
-    home: Home, place: Path | Device | None, passphrase: Passphrase, *, encrypt: bool
+    home: NodeDirectory, place: Path | SigningDevice | None, passphrase: PassphraseCallback, *, encrypt: bool
 ) -> PublicKey:
     """Return the organization's public key: from the file or the device that is named, or from a new key."""
-    if isinstance(place, Device):
+    if isinstance(place, SigningDevice):
         remember(home, place)
         write_companion(home.key(ORGANIZATION_KEY), place.public)
         return place.public

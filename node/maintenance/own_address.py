@@ -9,7 +9,7 @@ from typing import Final
 from comity.node.coalition.cards import CARD_BYTES_MAX, read_card
 from comity.node.node_dir.address import bind_problem, dial_addresses, is_local, listen_address
 from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, read_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_toml, write_file
 from comity.node.os_utils.process_lock import has_process
 from comity.protocol.errors import ConfigError
@@ -58,7 +58,7 @@ def listen_for(values: Sequence[str]) -> str:
     return f"/ip6/::/tcp/{port}" if kind.endswith("6") else f"/ip4/0.0.0.0/tcp/{port}"
 
 
-def set_address(home: Home, values: Sequence[str], listen: str | None) -> None:
+def set_address(home: NodeDirectory, values: Sequence[str], listen: str | None) -> None:
     """Keep `--address` and `--listen` in the card and the settings of a stopped node. Comments in both stay.
 
     Raises:

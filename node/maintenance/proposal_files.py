@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from comity.attestation.authority.signing import merge_signatures
-from comity.attestation.state_machines.next_epoch import Draft
+from comity.attestation.state_machines.next_epoch import EpochDraft
 from comity.node.coalition.coalition_file import (
     CoalitionFile,
     MemberEntry,
@@ -23,7 +23,7 @@ from comity.node.coalition.coalition_file import (
     write_coalition,
 )
 from comity.node.coalition.file_verification import newcomers_of
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("comity.node")
 
 
-def proposal_file(home: Home, draft: bytes) -> Path:
+def proposal_file(home: NodeDirectory, draft: bytes) -> Path:
     return home.proposals / f"{draft.hex()[:16]}.toml"
 
 
@@ -46,7 +46,7 @@ def files_of(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionF
     return {draft.record.id: _file_with_draft(core, file, draft) for draft in drafts}
 
 
-def _file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: Draft) -> CoalitionFile:
+def _file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: EpochDraft) -> CoalitionFile:
     body, signed = draft.verified.body, core.choosing.newcomers(draft.record.id)
     records = {record.id: record for record in (*file.records, *signed, *core.holdings.governing(body))}
     listed = {entry.id: entry for entry in file.members}
@@ -68,7 +68,7 @@ def _nodes(records: tuple[SignedRecord, ...], member: str) -> tuple[NodeEntry, .
     return tuple(nodes.values())
 
 
-def keep_proposals(home: Home, files: Mapping[bytes, CoalitionFile]) -> list[SignedRecord]:
+def keep_proposals(home: NodeDirectory, files: Mapping[bytes, CoalitionFile]) -> list[SignedRecord]:
     """Write the files of all proposals, and delete those of the others. Returns drafts that were signed in their file.
 
     Raises:
@@ -114,7 +114,7 @@ def _read_if_sound(path: Path) -> CoalitionFile | None:
         return None
 
 
-def resume_proposals(core: CoalitionCore, home: Home) -> None:
+def resume_proposals(core: CoalitionCore, home: NodeDirectory) -> None:
     """Take the drafts that an earlier process kept in the home. Those that are over are ignored."""
     for path in sorted(home.proposals.glob("*.toml")):
         file = _read_if_sound(path)

@@ -28,15 +28,15 @@ from comity.attestation.state_machines.invalidation import VERSIONS_BACK_MAX
 from comity.attestation.state_machines.releases import COPY_DECLINED, COPY_WAITS, RELEASED_TO
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.clock import SystemClock
-from comity.node.store.record_removal import PrunedStore
+from comity.node.store.record_removal import StorePruner
 from comity.node.store.rows import log_of
 from comity.protocol.bodies.control_changes import CONTROLS, number_in
-from comity.protocol.bodies.execution import Actuation, LaunchTicket, Observation
+from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord, Observation
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.record_dependencies import closure
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import DecodedRecord, decoded
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.kinds import kinds_with
 
@@ -52,7 +52,7 @@ OnPruneProgress = Callable[[str, int], object]
 
 
 @dataclass(slots=True)
-class Plan:
+class PruningPlan:
     """The old records that go, and the old versions that stay.
 
     Attributes:
@@ -72,7 +72,7 @@ class Plan:
     controls: list[SignedRecord] = field(default_factory=list[SignedRecord], repr=False)
 
 
-def open_store(path: Path) -> PrunedStore:
+def open_store(path: Path) -> StorePruner:
     """Open the store of a node.
 
     Raises:
@@ -81,13 +81,15 @@ def open_store(path: Path) -> PrunedStore:
     """
     if not path.is_file():
         raise ConfigError(f"The store {path} doesn't exist yet, so there is nothing to prune.")
-    return PrunedStore(path)
+    return StorePruner(path)
 
 
-def plan(store: PrunedStore, before: int, progress: OnPruneProgress = lambda _text, _done: None) -> Plan:
+def plan(
+    store: StorePruner, before: int, progress: OnPruneProgress = lambda _text, _done: None
+) -> PruningPlan:
     """Find the records from before a time that the node no longer needs. Nothing is changed."""
     needed = _needed_ids(store, before, progress)
-    newest, now, planned = store.newest_rows(), SystemClock().now(), Plan(before)
+    newest, now, planned = store.newest_rows(), SystemClock().now(), PruningPlan(before)
     for done, (row, record) in enumerate(store.records()):
         if done % 1_000 == 0:
             progress("looking for old records", done)
@@ -118,7 +120,7 @@ def plan(store: PrunedStore, before: int, progress: OnPruneProgress = lambda _te
     return planned
 
 
-def carry_out(store: PrunedStore, planned: Plan, sign: Callable[[Mapping[str, int]], object]) -> bool:
+def carry_out(store: StorePruner, planned: PruningPlan, sign: Callable[[Mapping[str, int]], object]) -> bool:
     """Remove the records of a plan. Returns whether the disk got its space back.
 
     Args:
@@ -138,14 +140,18 @@ def carry_out(store: PrunedStore, planned: Plan, sign: Callable[[Mapping[str, in
     return store.compact()
 
 
-def _needed_ids(store: PrunedStore, before: int, progress: OnPruneProgress) -> set[bytes]:
+def _needed_ids(store: StorePruner, before: int, progress: OnPruneProgress) -> set[bytes]:
     """The ids of all records that standing versions and newer records depend on."""
 
     @lru_cache(maxsize=READ_KEPT_MAX)
-    def find(record_id: bytes) -> DecodedRecord[Form] | None:
+    def find(record_id: bytes) -> DecodedRecord[CanonicalStruct] | None:
         record = store.get(record_id)
         # All governance records stay, and depend on no other records. An erased body names no records.
-        return decoded(record, Form) if record is not None and log_of(record) != "governance" else None
+        return (
+            decoded(record, CanonicalStruct)
+            if record is not None and log_of(record) != "governance"
+            else None
+        )
 
     newer = (record.id for _, record in store.records() if record.header.at >= before)
     standing = (version for head in store.heads() for version in _versions_to_keep(store, head))
@@ -157,7 +163,7 @@ def _needed_ids(store: PrunedStore, before: int, progress: OnPruneProgress) -> s
     return needed
 
 
-def _versions_to_keep(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
+def _versions_to_keep(store: StorePruner, newest: bytes) -> Iterator[bytes]:
     """The versions of a slot from its newest one back, until `SOUND_KEPT` of them were not taken back.
 
     If one of them waited for approval, go `VERSIONS_BACK_MAX` back: these may still wait, or be the last approved one.
@@ -165,7 +171,7 @@ def _versions_to_keep(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
     sound, version, seen, has_results = 0, newest, 0, False
     while version and (sound < SOUND_KEPT or (has_results and seen <= VERSIONS_BACK_MAX)):
         yield version
-        record = decoded(store.get(version), Actuation)
+        record = decoded(store.get(version), MaterializationRecord)
         if record is None:
             return
         undoings = store.said_about(version, "actuation", record.member)
@@ -176,7 +182,7 @@ def _versions_to_keep(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
         version = record.body.previous or b""
 
 
-def _may_launch(store: PrunedStore, intent: SignedRecord, now: int) -> bool:
+def _may_launch(store: StorePruner, intent: SignedRecord, now: int) -> bool:
     """Whether an intent is under a launch ticket that can still be used. It shows that the ticket was used."""
     tickets = (decoded(store.get(subject), LaunchTicket) for subject in intent.header.subject)
     return any(ticket is not None and ticket.body.not_after >= now for ticket in tickets)
@@ -192,5 +198,5 @@ def _still_counts(observation: SignedRecord, now: int) -> bool:
 
 
 def _asset_of(actuation: SignedRecord) -> str:
-    version = decoded(actuation, Actuation)
+    version = decoded(actuation, MaterializationRecord)
     return version.body.asset if version is not None else ""

@@ -16,22 +16,22 @@ from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.policy.count_lint import obligations_of
 from comity.attestation.policy.vocabulary import PolicyNames
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import chain_of
 from comity.node.client.share_schemas import Share
 from comity.node.coalition.cards import read_card
-from comity.node.coalition.memberships import Membership, memberships
+from comity.node.coalition.memberships import JoinedCoalition, memberships
 from comity.node.core.restored_credentials import (
-    Restore,
+    RestoreEntry,
     RevocationsByKey,
     carried_over,
     taken_back_in,
     unconfirmed,
 )
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning
+from comity.node.maintenance.doctor_findings import DoctorContext, DoctorFinding, not_tried, ok, warning
 from comity.node.messages.escaping import word
 from comity.node.node_dir.config import Config, read_config
-from comity.node.node_dir.node_directory import ORGANIZATION_KEY, Home
+from comity.node.node_dir.node_directory import ORGANIZATION_KEY, NodeDirectory
 from comity.node.node_dir.restore_history import confirm_command, read_restores, undone_by, write_restores
 from comity.node.node_dir.share_state import read_shares
 from comity.node.signing.context import now
@@ -56,7 +56,7 @@ _CODE_UNDONE: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class ListedCredential:
+class AffectedCredential:
     """A credential to look at."""
 
     credential: str
@@ -66,7 +66,7 @@ class ListedCredential:
 
 
 @dataclass(frozen=True, slots=True)
-class AfterRestore:
+class RestoreReport:
     """The things that an operator has to look at after a restore.
 
     Attributes:
@@ -76,23 +76,25 @@ class AfterRestore:
     """
 
     lists: list[str] = field(default_factory=list[str])
-    credentials: list[ListedCredential] = field(default_factory=list[ListedCredential])
-    taken_back: list[ListedCredential] = field(default_factory=list[ListedCredential])
+    credentials: list[AffectedCredential] = field(default_factory=list[AffectedCredential])
+    taken_back: list[AffectedCredential] = field(default_factory=list[AffectedCredential])
     undone: list[str] = field(default_factory=list[str])
     shares: list[Share] = field(default_factory=list[Share])
 
 
-def note_restore(home: Home, backup: int, set_back: tuple[str, ...] = ()) -> None:
+def note_restore(home: NodeDirectory, backup: int, set_back: tuple[str, ...] = ()) -> None:
     """Note that a home was just made from a backup of some time, and has its new key.
 
     Raises:
         ConfigError: the card cannot be read, or the note cannot be written.
     """
     key = key_id(read_card(home.card).node_key).hex()
-    write_restores(home, [*read_restores(home), Restore(backup, now(), sequence_number(), key, 0, set_back)])
+    write_restores(
+        home, [*read_restores(home), RestoreEntry(backup, now(), sequence_number(), key, 0, set_back)]
+    )
 
 
-def confirm(home: Home) -> bool:
+def confirm(home: NodeDirectory) -> bool:
     """Let the lists and credentials from before the last restore count again. Returns whether they were waiting.
 
     Raises:
@@ -104,7 +106,7 @@ def confirm(home: Home) -> bool:
     return last is not None
 
 
-def after_restore(home: Home) -> AfterRestore:
+def after_restore(home: NodeDirectory) -> RestoreReport:
     """Find the lists and credentials that wait, in all coalitions of a home.
 
     Raises:
@@ -112,9 +114,9 @@ def after_restore(home: Home) -> AfterRestore:
     """
     restores = read_restores(home)
     if not restores:
-        return AfterRestore()
+        return RestoreReport()
     config, last = read_config(home.config), unconfirmed(restores)
-    held, unread = list[tuple[Membership, Holdings]](), list[str]()
+    held, unread = list[tuple[JoinedCoalition, RecordSet]](), list[str]()
     for membership in memberships(home):
         try:
             held.append((membership, _holdings(membership, config)))
@@ -126,7 +128,7 @@ def after_restore(home: Home) -> AfterRestore:
     taken = taken_back_in((holdings for _, holdings in held), config.member)
     present = [(place, holdings) for place, holdings in held if place.belonging.part == "member"]
     listed = [
-        ListedCredential(record.id.hex(), record.body.subject, place.file.name, state)
+        AffectedCredential(record.id.hex(), record.body.subject, place.file.name, state)
         for place, holdings in present
         for record in holdings.every(Credential)
         if record.member == config.member
@@ -135,7 +137,7 @@ def after_restore(home: Home) -> AfterRestore:
     listed.sort(key=lambda credential: (credential.subject, credential.coalition))
     taken_back = [credential for credential in listed if credential.state != "waits"]
     if last is None:
-        return AfterRestore(taken_back=taken_back)
+        return RestoreReport(taken_back=taken_back)
     lists = {name for _, holdings in present for name in _lists(holdings, config.member)}
     rules = [
         (
@@ -146,7 +148,7 @@ def after_restore(home: Home) -> AfterRestore:
         for place, holdings in present
         if len(holdings.epoch.members) == 1 and holdings.epoch.body.started <= last.at
     ]
-    return AfterRestore(
+    return RestoreReport(
         _waiting_lists([place for place, _ in held], config, last, lists),
         [credential for credential in listed if credential.state == "waits"],
         taken_back,
@@ -160,9 +162,9 @@ def after_restore(home: Home) -> AfterRestore:
     )
 
 
-def _holdings(membership: Membership, config: Config) -> Holdings:
+def _holdings(membership: JoinedCoalition, config: Config) -> RecordSet:
     """The rules of a coalition, and its credentials with their revocations and suspensions."""
-    file, holdings = membership.file, Holdings(ENGINES, examines=False)
+    file, holdings = membership.file, RecordSet(ENGINES, examines=False)
     for epoch in file.epochs:
         holdings.adopt(epoch, None, file.of_kind("commit"))
     holdings.admit(record for record in file.records if record.header.kind != "epoch")
@@ -178,9 +180,9 @@ def _holdings(membership: Membership, config: Config) -> Holdings:
 
 
 def _state_after_restore(
-    restores: Sequence[Restore],
+    restores: Sequence[RestoreEntry],
     taken: RevocationsByKey,
-    holdings: Holdings,
+    holdings: RecordSet,
     record: VerifiedRecord[Credential],
 ) -> Literal["", "waits", "revoked", "suspended"]:
     """As `ListedCredential.state`; empty if the restore changes nothing for a credential."""
@@ -199,7 +201,7 @@ def _state_after_restore(
     return "waits" if last is not None and any(map(last.doubts, links)) else ""
 
 
-def _lists(holdings: Holdings, member: str) -> Iterator[str]:
+def _lists(holdings: RecordSet, member: str) -> Iterator[str]:
     """The whole ids of the lists that the policies of a coalition name."""
     if (governance := holdings.governance()) is None:
         return
@@ -212,7 +214,7 @@ def _lists(holdings: Holdings, member: str) -> Iterator[str]:
 
 
 def _waiting_lists(
-    coalitions: Sequence[Membership], config: Config, last: Restore, lists: set[str]
+    coalitions: Sequence[JoinedCoalition], config: Config, last: RestoreEntry, lists: set[str]
 ) -> list[str]:
     """The lists that have a version, and none that was made after the restore."""
     is_new: dict[str, bool] = {}
@@ -227,7 +229,7 @@ def _waiting_lists(
     return sorted(asset for asset, is_renewed in is_new.items() if not is_renewed)
 
 
-def revocation_command(home: Home, listed: ListedCredential) -> str:
+def revocation_command(home: NodeDirectory, listed: AffectedCredential) -> str:
     """The command that signs the lost record about a credential again, so that partners and reports have it."""
     if listed.state == "suspended":
         return f"comity agent suspend {word(listed.subject)} --home {home.word}"
@@ -237,9 +239,9 @@ def revocation_command(home: Home, listed: ListedCredential) -> str:
     return f"comity credential revoke {listed.credential[:16]} {where}"
 
 
-def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
+def restore_findings(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """The doctor's check: warn of a restore that the operator has not confirmed, and of everything that waits."""
-    home, pending = Home(examined.home.path), None
+    home, pending = NodeDirectory(examined.home.path), None
     with suppress(ComityError):
         pending = after_restore(home)
     if pending is None:
@@ -268,5 +270,5 @@ def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
                 " in that coalition."
             )
             yield warning("restore", text, revocation_command(home, credential), about=credential.subject)
-    if pending == AfterRestore():
+    if pending == RestoreReport():
         yield ok("restore", "Nothing is on hold because of a restore.")

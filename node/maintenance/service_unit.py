@@ -8,14 +8,14 @@ from importlib import resources
 from pathlib import Path
 from typing import Final
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import PUBLIC, write_file
 
 UNIT: Final = "comity-node.service"
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
 
 
-def write_service_unit(home: Home) -> Path | None:
+def write_service_unit(home: NodeDirectory) -> Path | None:
     """Write the unit into the node directory, for root to copy to `SYSTEM_UNITS`.
 
     Return None, and write nothing, outside Linux or for a user without a passwd entry, as in a container.
@@ -48,7 +48,7 @@ def write_service_unit(home: Home) -> Path | None:
     return path
 
 
-def find_linked_units(home: Home, units: Path = SYSTEM_UNITS) -> list[Path]:
+def find_linked_units(home: NodeDirectory, units: Path = SYSTEM_UNITS) -> list[Path]:
     """List the system units that link into the node directory, where the node's user could edit them to gain root."""
     folder = os.path.realpath(home.path)
     return sorted(

@@ -35,7 +35,7 @@ NEAR_MAX: Final = 3
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class CausePage:
+class CatalogEntry:
     """One code in one family.
 
     Attributes:
@@ -67,18 +67,18 @@ class CausePage:
 
 
 @cache
-def pages() -> Mapping[str, tuple[CausePage, ...]]:
+def pages() -> Mapping[str, tuple[CatalogEntry, ...]]:
     """Each code with its texts, one for each family that has the code, in the order of the families."""
     written = json.loads(Path(__file__).with_name("causes.json").read_bytes())
-    listed = [CausePage(**fields) for fields in written]
+    listed = [CatalogEntry(**fields) for fields in written]
     order = list(FAMILIES)
-    by_code: dict[str, tuple[CausePage, ...]] = {}
+    by_code: dict[str, tuple[CatalogEntry, ...]] = {}
     for page in sorted(listed, key=lambda page: (page.code, order.index(page.family))):
         by_code[page.code] = (*by_code.get(page.code, ()), page)
     return by_code
 
 
-def page_for(code: str, *families: Family) -> CausePage | None:
+def page_for(code: str, *families: Family) -> CatalogEntry | None:
     """The texts of a code in the first of these families that has it; None for a code of a policy."""
     listed = {page.family: page for page in pages().get(code, ())}
     return next((listed[family] for family in families or FAMILIES if family in listed), None)

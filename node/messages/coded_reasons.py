@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.problems import Refused
-from comity.node.client.reason_schemas import GovernanceForm, TermForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.reason_schemas import CodedReason, GovernanceSummary
 from comity.node.messages.escaping import visible_word
 from comity.node.messages.reason_text import cause_sentence, need_sentence, obligation_sentence
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
@@ -23,19 +23,19 @@ ROWS_BY_MISSING: Final = "rows_by_missing"
 """The only cause that names a rule and is not the reason of that rule: the policy cannot be carried out."""
 
 
-def obligation_form(term: Obligation) -> TermForm:
+def obligation_form(term: Obligation) -> CodedReason:
     parameters = dict(term.parameters)
-    return TermForm(
+    return CodedReason(
         term.code, parameters, message=assets_as_written(obligation_sentence(term.code, parameters))
     )
 
 
-def need_form(need: Need) -> TermForm:
+def need_form(need: Need) -> CodedReason:
     parameters = dict(need.parameters)
-    return TermForm(need.code, parameters, message=assets_as_written(need_sentence(need.code, parameters)))
+    return CodedReason(need.code, parameters, message=assets_as_written(need_sentence(need.code, parameters)))
 
 
-def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> TermForm:
+def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> CodedReason:
     """A cause with its sentence. The policy's `sentences`, by rule id, come before those of causes.json."""
     parameters = dict(cause.parameters)
     sentence = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
@@ -43,7 +43,7 @@ def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> TermForm:
     if "column_classes" in parameters:
         sentence = sentence or "a rule does not allow these columns in this asset"
         sentence = f"{sentence} ({_class_origins_phrase(parameters)})"
-    return TermForm(cause.code, parameters, cause.rule, sentence)
+    return CodedReason(cause.code, parameters, cause.rule, sentence)
 
 
 def _class_origins_phrase(parameters: Mapping[str, int | str]) -> str:
@@ -65,10 +65,10 @@ def require_code(what: str, text: str) -> None:
             f"{what.capitalize()} {text!r:.80} is not a valid code. Use up to 64 lowercase letters, digits,"
             " and underscores, starting with a letter, such as row_count_wrong."
         )
-        raise Refused("form_invalid", error, 422)
+        raise RequestRefusedError("form_invalid", error, 422)
 
 
-def cause_of(term: TermForm) -> Cause:
+def cause_of(term: CodedReason) -> Cause:
     """Convert a reason that a program gives to this node into the cause for a record, with at most eight parameters.
 
     A parameter may be the name of a column, with line breaks and longer than a cause can hold. It is then shortened.
@@ -85,11 +85,11 @@ def cause_of(term: TermForm) -> Cause:
     try:
         return msgspec.convert(raw, Cause, strict=True)
     except msgspec.ValidationError as exc:
-        raise Refused("form_invalid", f"Invalid cause {term.code[:64]!r}: {exc}", 422) from exc
+        raise RequestRefusedError("form_invalid", f"Invalid cause {term.code[:64]!r}: {exc}", 422) from exc
 
 
-def governance_form(state: GovernanceState) -> GovernanceForm:
-    return GovernanceForm(
+def governance_form(state: GovernanceState) -> GovernanceSummary:
+    return GovernanceSummary(
         tier=state.tier,
         realm=state.realm,
         owners=list(state.owners),

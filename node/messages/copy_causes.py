@@ -7,10 +7,10 @@ from typing import Final
 
 from comity.attestation.state_machines.releases import ReleaseNeeds
 from comity.node.client.governance_schemas import EVERYBODY
-from comity.node.client.reason_schemas import TermForm
+from comity.node.client.reason_schemas import CodedReason
 from comity.node.messages.escaping import word
 from comity.node.messages.pooled import UNTIL_COLLECTED, asking_again
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.pooling.records import is_answer, is_for_questions
 from comity.protocol.serialization.name_escaping import with_article
 
@@ -41,39 +41,41 @@ def making_again(asset: str, state: str) -> str:
     return asking_again(asset)
 
 
-def copy_ended(body: Actuation, member: str, state: str, reason: str, *, is_result: bool) -> TermForm:
+def copy_ended(
+    body: MaterializationRecord, member: str, state: str, reason: str, *, is_result: bool
+) -> CodedReason:
     """Why a version will not be copied: it is `declined` or `outdated`."""
     approved = " and get the new version approved" if is_result and not is_answer(body.asset) else ""
     text = f"{_version(body)} will not be copied: {reason}. {making_again(body.asset, state)}{approved}"
     code = "copy_declined" if state == "declined" else "copy_outdated"
-    return TermForm(code, {"asset": body.asset, "member": member}, message=text)
+    return CodedReason(code, {"asset": body.asset, "member": member}, message=text)
 
 
-def copy_due(asset: str, *, is_result: bool) -> TermForm:
+def copy_due(asset: str, *, is_result: bool) -> CodedReason:
     """Why a copy that is cleared is not made yet."""
     if is_answer(asset):
-        return TermForm("copy_due", message=UNTIL_COLLECTED)
+        return CodedReason("copy_due", message=UNTIL_COLLECTED)
     if is_result:
-        return TermForm("copy_due", message=f"the copy is approved, but {_UNTIL_COPIED}")
-    return TermForm(
+        return CodedReason("copy_due", message=f"the copy is approved, but {_UNTIL_COPIED}")
+    return CodedReason(
         "copy_due",
         message="the copy is no longer blocked and will be made by the next run that reads or writes the asset",
     )
 
 
-def crossing_ended(version: Actuation, member: str, owner: str) -> TermForm:
+def crossing_ended(version: MaterializationRecord, member: str, owner: str) -> CodedReason:
     text = (
         f"{_version(version)} cannot be copied: its owner {owner} does not currently consent to the transfer of"
         " its data between coalitions"
     )
-    return TermForm(
+    return CodedReason(
         "copy_not_agreed", {"asset": version.asset, "member": member, "owner": owner}, message=text
     )
 
 
 def explain_exclusion(
     asset: str, member: str, owner: str, source: str, coalition: str, *, is_member: bool
-) -> TermForm:
+) -> CodedReason:
     """Explain that an owner's recipient list blocks a copy.
 
     Args:
@@ -88,10 +90,10 @@ def explain_exclusion(
             f"this version contains data from {owner}, and this node lost that owner's recipient lists because of a"
             f" restore or a corrupted file. The lists will be fetched again when the node for {owner} connects"
         )
-    return TermForm("copy_not_agreed", {"asset": asset, "member": member, "owner": owner}, message=text)
+    return CodedReason("copy_not_agreed", {"asset": asset, "member": member, "owner": owner}, message=text)
 
 
-def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> TermForm:
+def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> CodedReason:
     """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
     whom = "your partners" if member == EVERYBODY else member
     message = (
@@ -104,14 +106,14 @@ def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> TermForm:
             f"{asset} is governed by the coalitions {names}, so configure a separate location for each member"
             " instead of one shared location"
         )
-    return TermForm("copy_not_shared", {"asset": asset, "member": member}, message=message)
+    return CodedReason("copy_not_shared", {"asset": asset, "member": member}, message=message)
 
 
-def _version(body: Actuation) -> str:
+def _version(body: MaterializationRecord) -> str:
     return f"version {body.generation} of {body.asset}" + (f"@{body.partition}" if body.partition else "")
 
 
-def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = "") -> Iterator[TermForm]:
+def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = "") -> Iterator[CodedReason]:
     """The permissions that a copy for a member lacks, and what would help."""
     to = "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
@@ -119,7 +121,7 @@ def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = ""
         data = f"data classified as {name}" if name else "unclassified data"
         policy = f"the {coalition} policy" if coalition else "the policy"
         text = f"{policy} does not release {data} to {to}. To allow this, the members can add a `[[releases]]` entry"
-        yield TermForm("copy_not_released", {**about, "data_class": name}, message=text)
+        yield CodedReason("copy_not_released", {**about, "data_class": name}, message=text)
     command = f"comity release approve {word(asset)} --to {word(member)}"
     command += f" --coalition {word(coalition)}" if coalition else ""
     for name in lacks.approvals:
@@ -128,10 +130,10 @@ def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = ""
             f"sending a copy to {to} requires approval from {with_article(name)}{how_often}. To approve, run"
             f" `{command} --key KEY --credential CREDENTIAL`"
         )
-        yield TermForm("copy_not_approved", {**about, "class": name}, message=text)
+        yield CodedReason("copy_not_approved", {**about, "class": name}, message=text)
     for owner in lacks.owners:
         text = (
             f"{owner} owns part of the data and has not consented to sending a copy to {to}. Ask {owner} to run"
             f" `{command}`"
         )
-        yield TermForm("copy_not_agreed", {**about, "owner": owner}, message=text)
+        yield CodedReason("copy_not_agreed", {**about, "owner": owner}, message=text)

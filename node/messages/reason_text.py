@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from comity.node.client.reason_schemas import ParameterForm, TermForm
-from comity.node.messages.catalog import CausePage, page_for
+from comity.node.client.reason_schemas import CodedReason, ParameterValue
+from comity.node.messages.catalog import CatalogEntry, page_for
 from comity.node.messages.escaping import visible_word, word
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS, columns_of, in_words
 from comity.protocol.serialization.name_escaping import column_as_written
 
-Parameters = Mapping[str, ParameterForm]
+Parameters = Mapping[str, ParameterValue]
 
 STANDINGS: Final = {
     "seen": "a partner submitted this intent, and this node has not received a decision for it",
@@ -101,7 +101,7 @@ def with_columns_as_written(parameters: Parameters) -> dict[str, int | str]:
     }
 
 
-def deed_for(need: TermForm, intent: str) -> str:
+def deed_for(need: CodedReason, intent: str) -> str:
     """How to meet a need, in one line; empty if there is no general way.
 
     A voter has written the parameters. Each becomes one word of the shell, because people copy commands.
@@ -119,19 +119,19 @@ TO_RECOGNISE: Final = (
 """How to meet the need of a higher tier if the context of the step was measured."""
 
 
-def spelled(term: TermForm) -> str:
+def spelled(term: CodedReason) -> str:
     """A term for people: its sentence with its rule, or its code with the parameters."""
     return f"{term.message} [{term.rule}]" if term.message and term.rule else term.in_words()
 
 
-def with_counting(obligation: TermForm) -> str:
+def with_counting(obligation: CodedReason) -> str:
     """An obligation as in `spelled`. If it counts rows, that is said, because a row need not be a person."""
     if obligation.code == "min_group_rows" and "distinct" not in obligation.parameters:
         return f"{spelled(obligation)}; the threshold counts rows, not individuals"
     return spelled(obligation)
 
 
-def with_columns(cause: TermForm) -> str:
+def with_columns(cause: CodedReason) -> str:
     """A cause as in `spelled`, with its columns. The sentence that a policy gives to a rule does not name them."""
     columns = str(cause.parameters.get("columns", ""))
     if not cause.message or not columns:
@@ -140,14 +140,14 @@ def with_columns(cause: TermForm) -> str:
     return f"{spelled(cause)} (columns {', '.join(map(column_as_written, columns.split(',')))})"
 
 
-def example_of(page: CausePage) -> tuple[str, ...]:
+def example_of(page: CatalogEntry) -> tuple[str, ...]:
     """The lines in which commands show a cause or a need of this code; none for other families."""
     parameters = dict(page.example)
     if page.family == "cause":
-        term = TermForm(page.code, parameters, message=cause_sentence(page.code, parameters))
+        term = CodedReason(page.code, parameters, message=cause_sentence(page.code, parameters))
         return (f"because {spelled(term)}",)
     if page.family == "need":
-        term = TermForm(page.code, parameters, message=need_sentence(page.code, parameters))
+        term = CodedReason(page.code, parameters, message=need_sentence(page.code, parameters))
         deed = deed_for(term, "INTENT")
         return (f"needs {spelled(term)}", *((f"  {deed}",) if deed else ()))
     return ()

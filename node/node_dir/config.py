@@ -42,7 +42,7 @@ from comity.protocol.serialization.identifiers import Code, MemberId, SpiffeId, 
 from comity.protocol.serialization.toml_document import (
     SETTINGS,
     Field,
-    MisfitError,
+    InconsistentConfigError,
     TomlDocument,
     TomlFormat,
     fields_of,
@@ -151,7 +151,7 @@ _Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url)
 
 
 @dataclass(frozen=True, slots=True)
-class NamedWitness:
+class ExternalWitness:
     """An outside witness: its verifier key, its submission prefix, and its monitoring prefix if that is another URL."""
 
     key: Annotated[str, TomlFormat("the witness's verifier key", _verifier_key)]
@@ -160,17 +160,17 @@ class NamedWitness:
 
 
 @dataclass(frozen=True, slots=True)
-class _Example:
+class _ExampleValue:
     """A value that a new file shows in a comment while the key has its default. Earlier releases then read the file."""
 
-    value: str | int | tuple[str | NamedWitness, ...]
+    value: str | int | tuple[str | ExternalWitness, ...]
 
 
 _PATH_FORM: Final = f"at most {PATH_BYTES_MAX} bytes"
 _PathText: TypeAlias = Annotated[str, TomlFormat(f"a file path ({_PATH_FORM})", _or_empty(_path))]
 _PemPath: TypeAlias = Annotated[str, TomlFormat(f"the path to a PEM file ({_PATH_FORM})", _or_empty(_path))]
 _Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORM, _or_empty(loopback_address))]
-_Words: TypeAlias = Annotated[
+_StringList: TypeAlias = Annotated[
     tuple[str, ...],
     TomlFormat(f"a list of at most {NAMES_MAX} strings", _list_reader(_printable_text, "strings")),
 ]
@@ -225,7 +225,7 @@ class Config:
             "If not set, the node connects directly, and falls back to HTTPS_PROXY only if the direct"
             " connection fails or takes more than a second."
         ),
-        _Example("http://comity@proxy.clinic-north.example:3128"),
+        _ExampleValue("http://comity@proxy.clinic-north.example:3128"),
     ] = ""
     proxy_password_file: Annotated[
         _PathText,
@@ -233,7 +233,7 @@ class Config:
             "The file that contains the proxy user's password, relative to the node directory. This file is"
             " not included in backups."
         ),
-        _Example("proxy.password"),
+        _ExampleValue("proxy.password"),
     ] = ""
     security: Annotated[
         Security,
@@ -254,14 +254,14 @@ class Config:
         _Flag,
         "Whether this node relays shared tables between members that can't reach each other directly.",
         "The node can't read the tables that it relays and doesn't store them.",
-        _Example(value=True),
+        _ExampleValue(value=True),
     ] = False
     shares_bytes_max: Annotated[
         int,
         msgspec.Meta(ge=0, le=SHARES_BYTES_MAX),
         TomlFormat(f"an integer from 0 to {SHARES_BYTES_MAX}"),
         "The maximum disk space, in bytes, that the node may use to store the tables that it shares.",
-        _Example(20_000_000_000),
+        _ExampleValue(20_000_000_000),
     ] = 20_000_000_000
     store: Annotated[
         Path,
@@ -290,7 +290,7 @@ class Config:
             "The address on which the node serves Prometheus metrics, without authentication. If not set,"
             " this endpoint is disabled."
         ),
-        _Example("127.0.0.1:9464"),
+        _ExampleValue("127.0.0.1:9464"),
     ] = ""
     purpose: Annotated[
         str,
@@ -298,7 +298,7 @@ class Config:
             "a purpose name from the coalition's policy (lowercase letters, digits, and underscores)", _code
         ),
         "The default purpose for steps that don't specify one.",
-        _Example("research"),
+        _ExampleValue("research"),
     ] = ""
     automation: Annotated[
         bytes | None,
@@ -307,7 +307,7 @@ class Config:
             "The credential to use for runs that have no launch ticket from a person or an agent, such as"
             " scheduled runs."
         ),
-        _Example("0" * 64),
+        _ExampleValue("0" * 64),
     ] = None
     withheld_days: Annotated[
         int,
@@ -317,7 +317,7 @@ class Config:
             "The number of days for which `comity withheld` can show the values of rows that were filtered"
             " out. After that, only the row count is retained."
         ),
-        _Example(30),
+        _ExampleValue(30),
     ] = 30
     require_published_rules: Annotated[
         _Flag,
@@ -326,7 +326,7 @@ class Config:
             " the step's output. The step keeps failing until you run `comity policy publish`."
         ),
         "If false, the step only logs a warning. `comity init` sets this to true.",
-        _Example(value=True),
+        _ExampleValue(value=True),
     ] = False
     wait_default_s: Annotated[
         _WaitSeconds,
@@ -341,7 +341,7 @@ class Config:
             "The local address on which the node serves the web UI. Run `comity page` to get a login link."
             " If not set, the web UI is disabled."
         ),
-        _Example("127.0.0.1:8410"),
+        _ExampleValue("127.0.0.1:8410"),
     ] = ""
     page_address: Annotated[
         str,
@@ -350,7 +350,7 @@ class Config:
             "The URL at which your TLS reverse proxy serves the web UI. If not set, the web UI is reachable"
             " only from this machine."
         ),
-        _Example("https://comity.clinic-north.example"),
+        _ExampleValue("https://comity.clinic-north.example"),
     ] = ""
     page_session_hours: Annotated[
         int,
@@ -360,7 +360,7 @@ class Config:
             "The number of hours that a browser session lasts. After that, the user needs a new login link"
             " or must log in again."
         ),
-        _Example(8),
+        _ExampleValue(8),
     ] = 8
     login_issuer: Annotated[
         _Url,
@@ -368,7 +368,7 @@ class Config:
             "The issuer URL of the OpenID Connect provider that users log in to the web UI with. If not"
             " set, OpenID Connect login is disabled."
         ),
-        _Example("https://login.clinic-north.example/realms/staff"),
+        _ExampleValue("https://login.clinic-north.example/realms/staff"),
     ] = ""
     login_client_id: Annotated[
         str,
@@ -377,7 +377,7 @@ class Config:
             "The web UI's client ID at the provider. Register the web UI's URL, followed by `/login`, as"
             " the client's redirect URI."
         ),
-        _Example("comity"),
+        _ExampleValue("comity"),
     ] = ""
     login_secret_file: Annotated[
         _PathText,
@@ -385,39 +385,41 @@ class Config:
             "The file that contains the client secret, relative to the node directory. This file is not"
             " included in backups."
         ),
-        _Example("login.secret"),
+        _ExampleValue("login.secret"),
     ] = ""
     login_scopes: Annotated[
-        _Words,
+        _StringList,
         (
             "The scopes to request in addition to `openid`. Most providers require `offline_access` to"
             " issue a refresh token."
         ),
-        _Example(("profile", "offline_access")),
+        _ExampleValue(("profile", "offline_access")),
     ] = ("profile", "offline_access")
     login_subjects: Annotated[
-        _Words, "The users who may log in, identified by their `sub` claim.", _Example(("248289761001",))
+        _StringList,
+        "The users who may log in, identified by their `sub` claim.",
+        _ExampleValue(("248289761001",)),
     ] = ()
     login_groups: Annotated[
-        _Words, "The groups whose members may log in.", _Example(("data-protection",))
+        _StringList, "The groups whose members may log in.", _ExampleValue(("data-protection",))
     ] = ()
     login_groups_claim: Annotated[
         str,
         TomlFormat("a claim name", _or_empty(_printable_text)),
         "The claim that lists a user's groups, in either the ID token or the provider's UserInfo response.",
-        _Example("groups"),
+        _ExampleValue("groups"),
     ] = "groups"
     login_everybody: Annotated[
         _Flag,
         "Whether to allow login for every user that the provider authorizes for this client.",
-        _Example(value=False),
+        _ExampleValue(value=False),
     ] = False
     login_recheck_s: Annotated[
         int,
         msgspec.Meta(ge=2, le=3_600),
         TomlFormat("an integer from 2 to 3600"),
         "A session expires this many seconds after the provider last confirmed the user's access.",
-        _Example(300),
+        _ExampleValue(300),
     ] = 300
     notify_webhook: Annotated[
         _Url,
@@ -425,7 +427,7 @@ class Config:
             "The webhook URL to which the node posts events about waiting steps, refusals, and invalidated"
             " versions."
         ),
-        _Example("https://alerts.clinic-north.example/comity"),
+        _ExampleValue("https://alerts.clinic-north.example/comity"),
     ] = ""
     notify_secret_file: Annotated[
         _PathText,
@@ -433,7 +435,7 @@ class Config:
             "The file that contains the secret used to sign webhook requests, relative to the node"
             " directory. The secret must be at least 32 bytes long."
         ),
-        _Example("webhook.secret"),
+        _ExampleValue("webhook.secret"),
     ] = ""
     openlineage_url: Annotated[
         _Url,
@@ -441,7 +443,7 @@ class Config:
             "The URL to which the node sends OpenLineage events about its steps. If not set, no events are"
             " sent."
         ),
-        _Example("https://lineage.clinic-north.example/api/v1/lineage"),
+        _ExampleValue("https://lineage.clinic-north.example/api/v1/lineage"),
     ] = ""
     openlineage_token_file: Annotated[
         _PathText,
@@ -449,7 +451,7 @@ class Config:
             "The file that contains the bearer token for the OpenLineage endpoint, relative to the node"
             " directory."
         ),
-        _Example("openlineage.token"),
+        _ExampleValue("openlineage.token"),
     ] = ""
     workers_listen: Annotated[
         str,
@@ -458,7 +460,7 @@ class Config:
             "The address on which the node accepts TLS connections from workers that run on other hosts or"
             " as other users. If not set, the worker port is disabled."
         ),
-        _Example("0.0.0.0:8411"),
+        _ExampleValue("0.0.0.0:8411"),
     ] = ""
     workers_names: Annotated[
         tuple[str, ...],
@@ -469,7 +471,7 @@ class Config:
             "The hostnames or IP addresses that workers use to reach the node. New workers are configured"
             " with the first one."
         ),
-        _Example(("node.clinic-north.example",)),
+        _ExampleValue(("node.clinic-north.example",)),
     ] = ()
     workers_certificate_file: Annotated[
         _PemPath,
@@ -477,10 +479,10 @@ class Config:
             "Your own TLS certificate for the worker port. Requires `key_file` and `ca_file`. If you"
             " replace these files, the node reloads them within an hour."
         ),
-        _Example("/etc/comity/certificate.pem"),
+        _ExampleValue("/etc/comity/certificate.pem"),
     ] = ""
     workers_key_file: Annotated[
-        _PemPath, "The private key for `certificate_file`.", _Example("/etc/comity/key.pem")
+        _PemPath, "The private key for `certificate_file`.", _ExampleValue("/etc/comity/key.pem")
     ] = ""
     workers_ca_file: Annotated[
         _PemPath,
@@ -488,7 +490,7 @@ class Config:
             "The certificate of the CA that signed `certificate_file`. Workers are configured to trust this"
             " CA."
         ),
-        _Example("/etc/comity/ca.pem"),
+        _ExampleValue("/etc/comity/ca.pem"),
     ] = ""
     agents_data: Annotated[
         tuple[str, ...],
@@ -506,7 +508,7 @@ class Config:
             " tables named after their assets;"
         ),
         "or a Python file that contains Dagster definitions.",
-        _Example(("/srv/data", "/srv/project/definitions.py")),
+        _ExampleValue(("/srv/data", "/srv/project/definitions.py")),
     ] = ()
     agents_results: Annotated[
         str,
@@ -515,7 +517,7 @@ class Config:
             "The directory in which tables written by agents are stored. If the node runs under systemd,"
             " add this directory to `ReadWritePaths`."
         ),
-        _Example("/srv/drafts"),
+        _ExampleValue("/srv/drafts"),
     ] = ""
     agents_python: Annotated[
         _PathText,
@@ -523,14 +525,14 @@ class Config:
             "The Python interpreter that reads data for agents. Set this if your project's packages aren't"
             " installed in the node's environment."
         ),
-        _Example("/srv/project/.venv/bin/python"),
+        _ExampleValue("/srv/project/.venv/bin/python"),
     ] = ""
     agents_seconds: Annotated[
         int,
         msgspec.Meta(ge=1, le=3_600),
         TomlFormat("an integer from 1 to 3600"),
         "The time limit for a single agent query, in seconds.",
-        _Example(30),
+        _ExampleValue(30),
     ] = 30
     agents_memory_mb: Annotated[
         int,
@@ -540,7 +542,7 @@ class Config:
             "DuckDB's memory limit for a single agent query, in megabytes. The query process as a whole may"
             " use twice this amount plus 512 MB."
         ),
-        _Example(1_024),
+        _ExampleValue(1_024),
     ] = 1_024
     agents_days: Annotated[
         int,
@@ -550,7 +552,7 @@ class Config:
             "The number of days that the node retains agent requests, including their SQL. Retained"
             " requests are included in backups."
         ),
-        _Example(400),
+        _ExampleValue(400),
     ] = 400
     results_data: Annotated[
         tuple[str, ...],
@@ -560,12 +562,12 @@ class Config:
             " relative to the node directory."
         ),
         "The node also searches the directories configured under `[agents]`.",
-        _Example(("/srv/data",)),
+        _ExampleValue(("/srv/data",)),
     ] = ()
     results_python: Annotated[
         _PathText,
         "The Python interpreter that reads results for approvers. Defaults to `python` under `[agents]`.",
-        _Example("/srv/project/.venv/bin/python"),
+        _ExampleValue("/srv/project/.venv/bin/python"),
     ] = ""
     results_seconds: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=3_600)] | None,
@@ -574,7 +576,7 @@ class Config:
             "The time limit for counting the rows in a result, in seconds. Defaults to `seconds` under"
             " `[agents]`."
         ),
-        _Example(30),
+        _ExampleValue(30),
     ] = None
     results_memory_mb: Annotated[
         Annotated[int, msgspec.Meta(ge=64, le=1_048_576)] | None,
@@ -583,10 +585,10 @@ class Config:
             "The memory limit for counting the rows in a result, in megabytes. Defaults to `memory_mb`"
             " under `[agents]`."
         ),
-        _Example(1_024),
+        _ExampleValue(1_024),
     ] = None
     witness_outside: Annotated[
-        tuple[NamedWitness, ...],
+        tuple[ExternalWitness, ...],
         TomlFormat(f"a list of at most {WITNESSES_MAX} tables, each with `key` and `url`"),
         (
             "External witnesses that cosign this node's log in each coalition, using the C2SP tlog-witness"
@@ -596,9 +598,9 @@ class Config:
             "For each witness, set `key` to its verifier key and `url` to its submission prefix. If its"
             " monitoring prefix is a different URL, also set `monitor`."
         ),
-        _Example(
+        _ExampleValue(
             (
-                NamedWitness(
+                ExternalWitness(
                     "witness.example+881f36b1+BAepqxMwien3SEHIArRmH7tNiJJrz16JBaTRF6VJv7Do",
                     "https://witness.example",
                 ),
@@ -609,7 +611,7 @@ class Config:
         _Flag,
         "Whether the members of your other coalitions cosign the log of your single-member coalition.",
         "If true, those members learn the log's name and its size at each checkpoint.",
-        _Example(value=False),
+        _ExampleValue(value=False),
     ] = False
     peers: Mapping[_Peer, _PeerAddresses] = field(default_factory=lambda: MappingProxyType({}))
 
@@ -625,7 +627,7 @@ class Config:
                 raise document.error((name,), f"the value {given[name]!r} must be written as {value!r}")
         problem = _disagreement(self)
         if problem is not None:
-            raise MisfitError((problem[0],), problem[1])
+            raise InconsistentConfigError((problem[0],), problem[1])
         object.__setattr__(self, "peers", MappingProxyType(dict(self.peers)))
 
     def store_path(self, home: Path) -> Path:
@@ -689,7 +691,7 @@ def settings() -> Iterator[Setting]:
             continue
         known, (*above, key) = fields_of(Config)[setting.name], _key(setting.name)
         notes = get_args(known.form)
-        example = next((note.value for note in notes if isinstance(note, _Example)), setting.default)
+        example = next((note.value for note in notes if isinstance(note, _ExampleValue)), setting.default)
         yield Setting(
             table="".join(above),
             key=key,
@@ -714,7 +716,7 @@ def config_in(document: TomlDocument) -> Config:
         values |= {f"{table}_{key}": value for key, value in values.pop(table, {}).items()}
     try:
         return Config(**values)
-    except MisfitError as exc:
+    except InconsistentConfigError as exc:
         raise document.error(_key(str(exc.key[0])), exc.problem) from exc
 
 
@@ -822,7 +824,7 @@ def format_config(config: Config) -> str:
             # An earlier release does not read a file with a table that it does not know.
             lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
         lines += _wrap_comment(" ".join(note for note in notes if isinstance(note, str)))
-        example = next((note.value for note in notes if isinstance(note, _Example)), None)
+        example = next((note.value for note in notes if isinstance(note, _ExampleValue)), None)
         shown = example is not None and value == setting.default
         lines.append(f"# {key} = {literal(example)}\n" if shown else f"{key} = {literal(value)}\n")
     return "\n".join(lines) + "\n"

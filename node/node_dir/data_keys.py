@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.client.permit_values import key_id
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.node.retention_rules import SHARED_KEY
 from comity.protocol.errors import ConfigError
@@ -20,7 +20,7 @@ SECRET_BYTES: Final = 32
 _HANDED: Final = re.compile(r"comity-shared-key (\w+) ([0-9a-f]{64}) ([0-9a-f]{16})")
 
 
-def make_secret(home: Home) -> None:
+def make_secret(home: NodeDirectory) -> None:
     """Make the secret of a home that has none yet.
 
     Raises:
@@ -30,7 +30,7 @@ def make_secret(home: Home) -> None:
         write_file(home.data_secret, secrets.token_bytes(SECRET_BYTES), replace=False)
 
 
-def derived_key(home: Home, use: str) -> bytes:
+def derived_key(home: NodeDirectory, use: str) -> bytes:
     """The key for one use: the salt of an index, or `pseudonym` and a purpose.
 
     Raises:
@@ -52,7 +52,7 @@ def _secret(path: Path) -> bytes:
     return secret
 
 
-def shared_place(home: Home, purpose: str, coalition: bytes | None = None) -> Path:
+def shared_place(home: NodeDirectory, purpose: str, coalition: bytes | None = None) -> Path:
     """Raises: ConfigError: the text is not the name of a purpose."""
     name = f"shared-{purpose}.secret"
     if not re.fullmatch(SHARED_KEY, name):
@@ -62,7 +62,7 @@ def shared_place(home: Home, purpose: str, coalition: bytes | None = None) -> Pa
     return home.keys / (name if coalition is None else f"shared-{purpose}.{coalition.hex()[:32]}.secret")
 
 
-def shared_key(home: Home, purpose: str, coalitions: Iterable[bytes] | None = None) -> bytes | None:
+def shared_key(home: NodeDirectory, purpose: str, coalitions: Iterable[bytes] | None = None) -> bytes | None:
     """The key that the home shares for a purpose, if it has one. A key without a coalition serves where no other does.
 
     Args:
@@ -80,7 +80,7 @@ def shared_key(home: Home, purpose: str, coalitions: Iterable[bytes] | None = No
     return next((_secret(place) for place in (*places, unbound) if place.exists()), None)
 
 
-def has_only_unbound(home: Home, purpose: str) -> bool:
+def has_only_unbound(home: NodeDirectory, purpose: str) -> bool:
     """Whether the home's only key for a purpose is one without a coalition."""
     return shared_place(home, purpose).exists() and not any(home.keys.glob(f"shared-{purpose}.*.secret"))
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 
@@ -16,7 +16,7 @@ FILE_BYTES_MAX: Final = 4 * 1_048_576
 """Some 60,000 ids."""
 
 
-def let_end(home: Home) -> frozenset[str]:
+def let_end(home: NodeDirectory) -> frozenset[str]:
     """The ids. A damaged file has none, so the node names these things again."""
     if not home.let_end.exists():
         return frozenset()
@@ -25,6 +25,6 @@ def let_end(home: Home) -> frozenset[str]:
     return frozenset()
 
 
-def note_let_end(home: Home, ids: Iterable[str]) -> None:
+def note_let_end(home: NodeDirectory, ids: Iterable[str]) -> None:
     """Raises: ConfigError: the file cannot be written."""
     write_file(home.let_end, msgspec.json.encode(sorted(let_end(home).union(ids))))

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_public_key,
 )
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import (
     ED25519,
     P256,
@@ -47,7 +47,7 @@ PASSPHRASE_BYTES_MAX: Final = 1_023
 """The longest passphrase that OpenSSL takes."""
 SEED_BYTES: Final = 32
 _ENCRYPTED: Final = re.compile(rb"^-----BEGIN ENCRYPTED PRIVATE KEY-----\s*$", re.MULTILINE)
-Passphrase = Callable[[Path], bytes]
+PassphraseCallback = Callable[[Path], bytes]
 """Asks for the passphrase of a key file. It is called only if the file is encrypted."""
 
 _PUBLIC_PEM: Final = b"-----BEGIN PUBLIC KEY-----"
@@ -226,8 +226,8 @@ def author_from_key(
     *,
     authority: bytes | None = None,
     coalition: bytes | None = None,
-    passphrase: Passphrase | None = None,
-) -> Author:
+    passphrase: PassphraseCallback | None = None,
+) -> SigningIdentity:
     """Return an author who signs with the key in a file.
 
     Args:
@@ -239,7 +239,7 @@ def author_from_key(
     """
     secret = passphrase(path) if passphrase is not None and is_encrypted(path) else None
     seed = load_seed(path, passphrase=secret)
-    return Author(
+    return SigningIdentity(
         member=member,
         signer=SigningKey.from_seed(seed),
         salt_key=salt_key_of(seed),

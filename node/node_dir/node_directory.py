@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.client.audit_mode_file import OBSERVED_FILE, Observed
+from comity.node.client.audit_mode_file import OBSERVED_FILE, AuditModePatterns
 from comity.node.messages.escaping import word
 from comity.node.node_dir.private_files import InsecurePermissionsError, write_file
 from comity.node.os_utils.process_lock import LOCK_FILE
@@ -47,15 +47,15 @@ class SubPath:
         return path / self.name
 
 
-class _OfCoalition(SubPath):
+class _CoalitionSubPath(SubPath):
     """An attribute that is a file or a folder in the `folder` of a home's coalition."""
 
-    def __get__(self, owner: Home, _kind: object = None) -> Path:
+    def __get__(self, owner: NodeDirectory, _kind: object = None) -> Path:
         return owner.folder / self.name
 
 
 @dataclass(frozen=True, slots=True)
-class Home:
+class NodeDirectory:
     """The folder of one node, and the coalition that is meant in it.
 
     The files of the first coalition lie in the home itself. Each further coalition has a folder in `coalitions`.
@@ -116,17 +116,17 @@ class Home:
     """The secret from which salts are derived, if the key that signs is in no file."""
     logs = SubPath("logs")
 
-    coalition = _OfCoalition(COALITION_FILE)
-    left = _OfCoalition("left")
+    coalition = _CoalitionSubPath(COALITION_FILE)
+    left = _CoalitionSubPath("left")
     """Exists if the organization has left the coalition without waiting for an epoch."""
-    reach = _OfCoalition("reach.json")
+    reach = _CoalitionSubPath("reach.json")
     """In a home with several coalitions: the assets that this one has a say on, in case it cannot be opened."""
-    shares = _OfCoalition("shares.json")
+    shares = _CoalitionSubPath("shares.json")
     """The assets that the operator shares in the coalition, with their recipients."""
-    partner_shares = _OfCoalition("partner-shares.json")
+    partner_shares = _CoalitionSubPath("partner-shares.json")
     """The terms of partners' shares: recipient lists and partitionings."""
-    roots = _OfCoalition("roots.toml")
-    proposals = _OfCoalition("proposals")
+    roots = _CoalitionSubPath("roots.toml")
+    proposals = _CoalitionSubPath("proposals")
     """A coalition file for each proposal of the next epoch, to look at and to sign."""
 
     @property
@@ -145,17 +145,17 @@ class Home:
         """Whether the home may have further coalitions. False if this user cannot look into it."""
         return os.path.isdir(self.further)  # noqa: PTH112  it raises no error
 
-    def coalitions(self) -> list[Home]:
+    def coalitions(self) -> list[NodeDirectory]:
         """This home once for each of its coalitions, beginning with the first."""
         further = sorted(path.parent.name for path in self.further.glob(f"*/{COALITION_FILE}"))
-        homes = (Home(self.path, within) for within in ("", *further))
+        homes = (NodeDirectory(self.path, within) for within in ("", *further))
         return [home for home in homes if home.coalition.exists()]
 
-    def places(self) -> list[Home]:
+    def places(self) -> list[NodeDirectory]:
         """The same as `coalitions`, with those whose coalition file is lost."""
-        further = [Home(self.path, path.name) for path in sorted(self.further.glob("*/"))]
+        further = [NodeDirectory(self.path, path.name) for path in sorted(self.further.glob("*/"))]
         known = [e for e in further if any(path.exists() for path in (e.coalition, e.reach, e.has_run))]
-        return [Home(self.path), *known] if known else self.coalitions()
+        return [NodeDirectory(self.path), *known] if known else self.coalitions()
 
     def store_at(self, configured: Path) -> Path:
         """The store of the coalition. Those of further coalitions lie beside the one that the settings name."""
@@ -258,7 +258,7 @@ class Home:
                 )
 
 
-def find_home(given: Path | None, environment: Mapping[str, str]) -> Home:
+def find_home(given: Path | None, environment: Mapping[str, str]) -> NodeDirectory:
     """Return the home that was named, else the one that `COMITY_HOME` names, else `~/.comity`.
 
     Raises:
@@ -269,10 +269,10 @@ def find_home(given: Path | None, environment: Mapping[str, str]) -> Home:
         raise ConfigError(
             f"{HOME_VARIABLE} is set to an empty value. Set it to the path of a node directory, or unset it."
         )
-    return Home((given or Path(named or "~/.comity")).expanduser())
+    return NodeDirectory((given or Path(named or "~/.comity")).expanduser())
 
 
-def write_observed(home: Home, observed: Observed) -> None:
+def write_observed(home: NodeDirectory, observed: AuditModePatterns) -> None:
     """Write which assets are under observation. The node and the bridge read it (`comity.node.client.audit_mode_file`).
 
     Raises:
@@ -281,7 +281,7 @@ def write_observed(home: Home, observed: Observed) -> None:
     write_file(home.observed, msgspec.json.encode(observed.patterns))
 
 
-def read_governed_file(home: Home) -> dict[str, Any]:
+def read_governed_file(home: NodeDirectory) -> dict[str, Any]:
     """The content of `governed.json`; empty if the file is missing or damaged."""
     try:
         noted = msgspec.json.decode(home.governed.read_bytes(), type=dict[str, Any])

@@ -47,7 +47,7 @@ class ProviderError(ComityError):
         self.error = error
 
 
-class NotAllowedError(ComityError):
+class LoginNotAllowedError(ComityError):
     """The provider knows the person, but the settings do not let the person in."""
 
 
@@ -67,12 +67,12 @@ class _Tokens(msgspec.Struct, frozen=True):
     refresh_token: str | None = None
 
 
-class _Refusal(msgspec.Struct, frozen=True):
+class _OAuthErrorBody(msgspec.Struct, frozen=True):
     error: str = ""
 
 
 @dataclass(slots=True)
-class Person:
+class OidcUser:
     """Somebody at the provider. `name` is only for the log."""
 
     subject: str = ""
@@ -80,7 +80,7 @@ class Person:
     refresh_token: str = field(default="", repr=False)
 
 
-class Provider:
+class OidcProvider:
     """The provider that the settings name. Its methods raise `ProviderError`, and `ConfigError` as `secret` does."""
 
     def __init__(self, home: Path, config: Config) -> None:
@@ -142,19 +142,19 @@ class Provider:
             if exc.error not in ("invalid_grant", "invalid_request"):
                 raise
 
-    def log_in(self, code: str, verifier: str, back: str, nonce: str) -> Person:
+    def log_in(self, code: str, verifier: str, back: str, nonce: str) -> OidcUser:
         """Exchange the code that a browser has brought. Raises: NotAllowedError: as `confirm`."""
-        person = Person()
+        person = OidcUser()
         grant = {"grant_type": "authorization_code", "code": code, "code_verifier": verifier}
         self._exchange(person, grant | {"redirect_uri": back}, {"nonce": nonce})
         return person
 
-    def confirm(self, person: Person) -> None:
+    def confirm(self, person: OidcUser) -> None:
         """Ask again about a person. Raises: NotAllowedError: the person is not listed, and in no listed group."""
         grant = {"grant_type": "refresh_token", "refresh_token": person.refresh_token}
         self._exchange(person, grant, {"sub": person.subject})
 
-    def _exchange(self, person: Person, grant: dict[str, str], expected: dict[str, str]) -> None:
+    def _exchange(self, person: OidcUser, grant: dict[str, str], expected: dict[str, str]) -> None:
         listed, config, secret = self._endpoints or self.discover(), self.config, self.secret()
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         if secret and "client_secret_basic" in listed.token_endpoint_auth_methods_supported:
@@ -186,13 +186,15 @@ class Provider:
         held: Any = claims.get(config.login_groups_claim)
         is_elsewhere = held is None and isinstance(pointers, dict) and config.login_groups_claim in pointers
         if config.login_groups and is_elsewhere:
-            raise NotAllowedError(
+            raise LoginNotAllowedError(
                 f"The login provider omitted the groups for user {person.subject!r:.260}. Microsoft Entra"
                 " does this for users in more than 200 groups. Configure the provider to send only the"
                 " groups that are assigned to this application."
             )
         if not any(name == held or (isinstance(held, list) and name in held) for name in config.login_groups):
-            raise NotAllowedError(f"This node's settings don't allow user {person.subject!r:.260} to log in.")
+            raise LoginNotAllowedError(
+                f"This node's settings don't allow user {person.subject!r:.260} to log in."
+            )
 
     def _claims(self, token: str, keys: Any, expected: dict[str, str]) -> dict[str, Any]:
         """Check an ID token. The keys are fetched for each token, so new and withdrawn keys count at once."""
@@ -243,7 +245,7 @@ def _ask(url: str, kind: type[T], headers: dict[str, str] | None = None, form: b
     try:
         if status == HTTPStatus.OK:
             return msgspec.json.decode(data, type=kind)
-        error = msgspec.json.decode(data, type=_Refusal).error
+        error = msgspec.json.decode(data, type=_OAuthErrorBody).error
     except (msgspec.DecodeError, ValueError, RecursionError) as exc:
         raise ProviderError(
             f"{url} returned HTTP {status} with a body that is not a valid OpenID Connect response."

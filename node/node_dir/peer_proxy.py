@@ -11,14 +11,14 @@ from pathlib import Path
 
 import trio
 
-from comity.gossip.http_proxy import Connect, ProxyError, direct_or_proxied, tunnel
+from comity.gossip.http_proxy import ProxyError, TcpConnector, direct_or_proxied, tunnel
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.secret_files import read_secret
 from comity.node.os_utils.outgoing_http import Proxy, is_excepted, is_loopback, proxy_at, proxy_for
 from comity.protocol.errors import ConfigError
 
 
-def connector(home: Path, config: Config) -> Connect:
+def connector(home: Path, config: Config) -> TcpConnector:
     """The function that opens connections to nodes. It reads the password each time, so a new one needs no restart."""
 
     async def proxied(host: str, port: int) -> trio.SocketStream:

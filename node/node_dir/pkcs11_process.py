@@ -18,7 +18,7 @@ P256_PARAMETERS: Final = bytes.fromhex("06082a8648ce3d030107")
 """The object identifier of the curve P-256, in DER."""
 
 
-class _WrongError(Exception):
+class _KeyConfigError(Exception):
     """The address or the PIN is wrong."""
 
 
@@ -32,7 +32,7 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
     if not slots:
         return {"gone": "no matching token was found. Connect the token, or check the key address."}
     if len(slots) > 1:
-        raise _WrongError(
+        raise _KeyConfigError(
             f"{len(slots)} tokens match this key address. Add token= or serial= to select one of these"
             " PKCS#11 devices."
         )
@@ -41,7 +41,7 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
     wanted = {name: value for name, value in wanted.items() if value}
     if asked["message"] is None:
         # Most tokens show a public key without a login.
-        with token.open() as session, suppress(_WrongError):
+        with token.open() as session, suppress(_KeyConfigError):
             return _public(p11, _only_key(p11, session, kind.PUBLIC_KEY, wanted))
     flags = p11.TokenFlag
     if pin is None and token.flags & flags.PROTECTED_AUTHENTICATION_PATH:
@@ -49,7 +49,7 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
     elif pin is None and token.flags & flags.LOGIN_REQUIRED:
         return {"needs_pin": True}
     if token.flags & flags.USER_PIN_FINAL_TRY:
-        raise _WrongError(
+        raise _KeyConfigError(
             "one more incorrect PIN would lock the token, so Comity did not try to log in. Log in with the"
             " token vendor's tool first."
         )
@@ -76,7 +76,7 @@ def _only_key(p11: Any, session: Any, kind: Any, wanted: dict[Any, Any]) -> Any:
     keys = list(session.get_objects({p11.Attribute.CLASS: kind, **wanted}))
     if len(keys) != 1:
         what = "public" if kind == p11.ObjectClass.PUBLIC_KEY else "private"
-        raise _WrongError(
+        raise _KeyConfigError(
             f"{len(keys)} {what} keys on the token match this key address. Use object= or id= to select"
             " exactly one."
         )
@@ -116,7 +116,7 @@ def answered(asked: dict[str, Any]) -> dict[str, Any]:
         }
     try:
         return _answer(p11, asked)
-    except _WrongError as exc:
+    except _KeyConfigError as exc:
         return {"wrong": str(exc)}
     except (p11.PinIncorrect, p11.PinInvalid, p11.PinLenRange):
         return {

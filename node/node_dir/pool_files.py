@@ -8,48 +8,48 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from comity.node.client.pool_schemas import OfferForm
-from comity.node.node_dir.node_directory import Home
+from comity.node.client.pool_schemas import OfferRequest
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, translated, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile
+from comity.protocol.pooling.files import POOLED_BYTES_KEPT, AggregatesFile
 
 FILE_BYTES_MAX: Final = 4 * POOLED_BYTES_KEPT
 T = TypeVar("T")
 
 
-class Kept(msgspec.Struct, frozen=True):
+class StoredStatistics(msgspec.Struct, frozen=True):
     """The file of a version. For an answer, `stamp` stands for the data that it was made from."""
 
-    file: FiguresFile
+    file: AggregatesFile
     stamp: str = ""
     lacks_memory: bool = False
     withheld: list[tuple[str, str, str]] = []
     is_governed: bool = False
 
 
-def keep_form(home: Home, offer: bytes, form: OfferForm) -> None:
+def keep_form(home: NodeDirectory, offer: bytes, form: OfferRequest) -> None:
     _write(home.pooling / f"{offer.hex()}.offer", form)
 
 
-def form_of(home: Home, offer: bytes) -> OfferForm | None:
+def form_of(home: NodeDirectory, offer: bytes) -> OfferRequest | None:
     """None if another node of the organization has made the offer, or a restore has lost the file."""
-    return _read(home.pooling / f"{offer.hex()}.offer", OfferForm)
+    return _read(home.pooling / f"{offer.hex()}.offer", OfferRequest)
 
 
-def keep_figures(home: Home, version: bytes, kept: Kept) -> None:
+def keep_figures(home: NodeDirectory, version: bytes, kept: StoredStatistics) -> None:
     _write(home.pooling / f"{version.hex()}.figures", kept)
 
 
-def figures_of(home: Home, version: bytes) -> Kept | None:
-    return _read(home.pooling / f"{version.hex()}.figures", Kept)
+def figures_of(home: NodeDirectory, version: bytes) -> StoredStatistics | None:
+    return _read(home.pooling / f"{version.hex()}.figures", StoredStatistics)
 
 
-def files_of_figures(home: Home) -> dict[bytes, Path]:
+def files_of_figures(home: NodeDirectory) -> dict[bytes, Path]:
     return {bytes.fromhex(path.stem): path for path in home.pooling.glob(f"{'[0-9a-f]' * 64}.figures")}
 
 
-def memory_path(home: Home, memory: bytes, restored_at: int) -> Path:
+def memory_path(home: NodeDirectory, memory: bytes, restored_at: int) -> Path:
     """A disk that was set back has an older memory. The time of the last restore in the name keeps that out of use."""
     _make_folder(home.pooling)
     return home.pooling.absolute() / f"{memory.hex()}-{restored_at}.memory"

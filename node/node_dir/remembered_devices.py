@@ -18,9 +18,9 @@ import msgspec
 
 from comity.node.client.local_node import state_folder
 from comity.node.messages.escaping import visible_word
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
-from comity.node.node_dir.signing_devices import Device
+from comity.node.node_dir.signing_devices import SigningDevice
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
@@ -30,7 +30,7 @@ DEVICES_BYTES_MAX: Final = 262_144
 SALT_SECRET_BYTES: Final = 32
 
 
-class Remembered(msgspec.Struct, frozen=True):
+class RememberedDevice(msgspec.Struct, frozen=True):
     """The address of a key, and the folder in which it was given."""
 
     key: PublicKey
@@ -38,12 +38,14 @@ class Remembered(msgspec.Struct, frozen=True):
     folder: str
 
 
-def remembered(home: Home) -> dict[PublicKey, Remembered]:
+def remembered(home: NodeDirectory) -> dict[PublicKey, RememberedDevice]:
     """Raises: ConfigError: the file is damaged."""
     if not home.devices.exists():
         return {}
     try:
-        entries = msgspec.json.decode(read_file(home.devices, DEVICES_BYTES_MAX)[0], type=list[Remembered])
+        entries = msgspec.json.decode(
+            read_file(home.devices, DEVICES_BYTES_MAX)[0], type=list[RememberedDevice]
+        )
     except (msgspec.MsgspecError, UnicodeError) as exc:
         raise ConfigError(
             f"{home.devices} is corrupted. Delete it, then run `comity key show KEY --remember`."
@@ -51,27 +53,27 @@ def remembered(home: Home) -> dict[PublicKey, Remembered]:
     return {entry.key: entry for entry in entries}
 
 
-def remember(home: Home, device: Device, place: Home | None = None) -> None:
+def remember(home: NodeDirectory, device: SigningDevice, place: NodeDirectory | None = None) -> None:
     """Keep an address that the user has given. `place` is the final place of a home that is being restored."""
-    entry = Remembered(device.public, device.address, str(device.folder))
+    entry = RememberedDevice(device.public, device.address, str(device.folder))
     entries = remembered(home) | {entry.key: entry}
     salt_secret(home)
     write_file(home.devices, msgspec.json.format(msgspec.json.encode(list(entries.values()))))
     _confirm(place or home, entry)
 
 
-def is_confirmed(home: Home, entry: Remembered) -> bool:
+def is_confirmed(home: NodeDirectory, entry: RememberedDevice) -> bool:
     note = _confirmation_file(home, entry)
     return note is not None and os.path.exists(note)  # noqa: PTH110  it raises no error
 
 
-def recalled(home: Home, entry: Remembered) -> Device:
+def recalled(home: NodeDirectory, entry: RememberedDevice) -> SigningDevice:
     """The device at a remembered address. A person at a terminal is asked for an address that is not confirmed.
 
     Raises:
         ConfigError: nobody has confirmed the address.
     """
-    device = Device(entry.address, Path(entry.folder), entry.key)
+    device = SigningDevice(entry.address, Path(entry.folder), entry.key)
     if not is_confirmed(home, entry):
         text = (
             f"{home.devices} lists the key address {visible_word(entry.address)} (working directory:"
@@ -94,7 +96,7 @@ def recalled(home: Home, entry: Remembered) -> Device:
     return device
 
 
-def _confirm(home: Home, entry: Remembered) -> None:
+def _confirm(home: NodeDirectory, entry: RememberedDevice) -> None:
     # Without the note, the user is asked each time.
     if (note := _confirmation_file(home, entry)) is not None:
         with suppress(OSError):
@@ -102,7 +104,7 @@ def _confirm(home: Home, entry: Remembered) -> None:
             note.touch()
 
 
-def _confirmation_file(home: Home, entry: Remembered) -> Path | None:
+def _confirmation_file(home: NodeDirectory, entry: RememberedDevice) -> Path | None:
     """The file whose existence confirms an entry. None if it would lie in the node directory, or nowhere."""
     with suppress(ConfigError):
         folder, place = state_folder().with_name("comity-keys"), home.path.resolve()
@@ -112,7 +114,7 @@ def _confirmation_file(home: Home, entry: Remembered) -> Path | None:
     return None
 
 
-def salt_secret(home: Home) -> bytes:
+def salt_secret(home: NodeDirectory) -> bytes:
     """The secret for the salts of records that a device signs. A lost one is made anew: records hold their salts."""
     with suppress(ConfigError):
         if len(secret := read_file(home.salt_secret, SALT_SECRET_BYTES)[0]) == SALT_SECRET_BYTES:

@@ -13,9 +13,9 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.node.core.restored_credentials import Restore, RestoreState
+from comity.node.core.restored_credentials import RestoreEntry, RestoreState
 from comity.node.messages.escaping import word
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_values import date_of
@@ -23,10 +23,10 @@ from comity.protocol.serialization.toml_values import date_of
 RESTORES_FILE: Final = "restored.json"
 NOTE_BYTES_MAX: Final = 1_048_576
 """Bytes of the note. They hold thousands of restores."""
-_FORM: Final = Annotated[tuple[Restore, ...], msgspec.Meta(min_length=1)]
+_FORM: Final = Annotated[tuple[RestoreEntry, ...], msgspec.Meta(min_length=1)]
 
 
-def read_restores(home: Home) -> Sequence[Restore]:
+def read_restores(home: NodeDirectory) -> Sequence[RestoreEntry]:
     """The restores of a home and of the homes that it was made from, the oldest first.
 
     A damaged note counts as an unconfirmed restore at the time of the damage, from a backup of any age.
@@ -40,36 +40,36 @@ def read_restores(home: Home) -> Sequence[Restore]:
 
 
 @lru_cache(maxsize=16)
-def _read(path: Path, written_ns: int, _inode: int) -> Sequence[Restore]:
+def _read(path: Path, written_ns: int, _inode: int) -> Sequence[RestoreEntry]:
     with suppress(ConfigError, msgspec.DecodeError, UnicodeDecodeError):
-        restores: Sequence[Restore] = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=_FORM)
+        restores: Sequence[RestoreEntry] = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=_FORM)
         return restores
-    return (Restore(0, written_ns // 1_000_000_000, written_ns // 1_000),)
+    return (RestoreEntry(0, written_ns // 1_000_000_000, written_ns // 1_000),)
 
 
-def write_restores(home: Home, restores: Sequence[Restore]) -> None:
+def write_restores(home: NodeDirectory, restores: Sequence[RestoreEntry]) -> None:
     """Raises: ConfigError: the note cannot be written."""
     write_file(home.path / RESTORES_FILE, msgspec.json.encode(restores))
     _read.cache_clear()
 
 
-def confirm_command(home: Home) -> str:
+def confirm_command(home: NodeDirectory) -> str:
     """The command that confirms the lists and credentials of a home, from any folder."""
     return f"comity node restore --confirm --home {word(home.path.absolute())}"
 
 
-def renew_command(home: Home) -> str:
+def renew_command(home: NodeDirectory) -> str:
     """The command that gives the node of a home a new key, from any folder."""
     return f"comity key renew --home {word(home.path.absolute())}"
 
 
-def follow_restores(restored: RestoreState, home: Home) -> None:
+def follow_restores(restored: RestoreState, home: NodeDirectory) -> None:
     """Let a core follow the note. A note comes with a new key, so a node that starts without one never needs it."""
     if read_restores(home):
         restored.read, restored.command = partial(read_restores, home), confirm_command(home)
 
 
-def undone(home: Home, since: int = 0) -> list[str]:
+def undone(home: NodeDirectory, since: int = 0) -> list[str]:
     """Sentences about the changes that restores may have undone, for a period that begins at `since`.
 
     A restore from before the period is named, too, unless the operator had confirmed it by then.
@@ -89,7 +89,7 @@ def undone(home: Home, since: int = 0) -> list[str]:
     return sentences
 
 
-def undone_by(restore: Restore) -> str:
+def undone_by(restore: RestoreEntry) -> str:
     """Say when a home was restored, and which changes that may have undone."""
     backup = f"a backup taken at {date_of(restore.backup)}" if restore.backup else "a backup"
     if restore.set_back:

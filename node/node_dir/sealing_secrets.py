@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import secret_id
@@ -26,17 +26,17 @@ IDS_BYTES_MAX: Final = 65_536
 _IDS: Final = "sealing.ids"
 
 
-def _secret_path(home: Home, name: bytes) -> Path:
+def _secret_path(home: NodeDirectory, name: bytes) -> Path:
     return home.keys / f"sealing-{name.hex()}.secret"
 
 
-def _listed_ids(home: Home) -> list[bytes]:
+def _listed_ids(home: NodeDirectory) -> list[bytes]:
     path = home.keys / _IDS
     text = read_file(path, IDS_BYTES_MAX)[0].decode(errors="replace") if path.exists() else ""
     return list(map(bytes.fromhex, re.findall(r"\b[0-9a-f]{16}\b", text)))
 
 
-def secret_named(home: Home, name: bytes) -> bytes:
+def secret_named(home: NodeDirectory, name: bytes) -> bytes:
     """Raises: ConfigError: the secret with this id is missing or damaged."""
     path = _secret_path(home, name)
     secret = read_file(path, SECRET_BYTES)[0] if path.exists() else b""
@@ -47,13 +47,13 @@ def secret_named(home: Home, name: bytes) -> bytes:
     return secret
 
 
-def all_secrets(home: Home) -> dict[bytes, bytes]:
+def all_secrets(home: NodeDirectory) -> dict[bytes, bytes]:
     """The secrets that a home has, by their ids. Raises: ConfigError: a file cannot be read."""
     held = (read_file(path, SECRET_BYTES)[0] for path in sorted(home.keys.glob("sealing-*.secret")))
     return {secret_id(secret): secret for secret in held}
 
 
-def sealing_secret(home: Home) -> bytes:
+def sealing_secret(home: NodeDirectory) -> bytes:
     """The secret that seals new versions.
 
     Raises:
@@ -67,7 +67,7 @@ def sealing_secret(home: Home) -> bytes:
     return secret_named(home, listed[-1])
 
 
-def files_for_backup(home: Home, *, renew: bool) -> dict[str, bytes]:
+def files_for_backup(home: NodeDirectory, *, renew: bool) -> dict[str, bytes]:
     """The files of all secrets, by their names in the home. A new secret is among them if the home never had one.
 
     Raises:
@@ -88,7 +88,7 @@ def files_for_backup(home: Home, *, renew: bool) -> dict[str, bytes]:
     return files | {f"keys/{_IDS}": "".join(f"{name.hex()}\n" for name in held).encode()}
 
 
-def keep_backed_up(home: Home, files: Mapping[str, bytes]) -> None:
+def keep_backed_up(home: NodeDirectory, files: Mapping[str, bytes]) -> None:
     """Give a home the secrets that a backup holds now. Raises: ConfigError: the disk refuses."""
     new = {name: data for name, data in files.items() if not (home.path / name).exists()}
     for name, data in (new | {f"keys/{_IDS}": files[f"keys/{_IDS}"]} if new else {}).items():

@@ -11,7 +11,7 @@ import structlog
 
 from comity.node.client.share_schemas import Share
 from comity.node.core.partner_listings import PartnerShares
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 
@@ -22,23 +22,23 @@ T = TypeVar("T")
 log = structlog.get_logger("comity.node")
 
 
-def read_shares(home: Home) -> dict[str, Share]:
+def read_shares(home: NodeDirectory) -> dict[str, Share]:
     """The shares by asset, including those that were stopped. A damaged note shares nothing."""
     return {share.asset: share for share in _read(home.shares, list[Share]) or ()}
 
 
-def write_shares(home: Home, shares: Iterable[Share]) -> None:
+def write_shares(home: NodeDirectory, shares: Iterable[Share]) -> None:
     """Raises: ConfigError: the note cannot be written."""
     write_file(home.shares, msgspec.json.encode(list(shares)))
 
 
-def read_partner_shares(home: Home) -> PartnerShares:
+def read_partner_shares(home: NodeDirectory) -> PartnerShares:
     return _read(home.partner_shares, PartnerShares) or PartnerShares(
         was_damaged=home.partner_shares.exists()
     )
 
 
-def write_partner_shares(home: Home, shares: PartnerShares) -> None:
+def write_partner_shares(home: NodeDirectory, shares: PartnerShares) -> None:
     """Store partners' listings durably. Raises `ConfigError` if they are too large or cannot be written."""
     data = msgspec.json.encode(shares)
     if len(data) > NOTE_BYTES_MAX:
@@ -46,7 +46,7 @@ def write_partner_shares(home: Home, shares: PartnerShares) -> None:
     write_file(home.partner_shares, data)
 
 
-def shared_by_partners(home: Home, listed: Iterable[str] = ()) -> set[str]:
+def shared_by_partners(home: NodeDirectory, listed: Iterable[str] = ()) -> set[str]:
     """The assets that partners have ever listed as shared, with those that they list now."""
     known = _read(home.shared_by_partners, set[str]) or set()
     if new := set(listed) - known:

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.private_files import sync_folder
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange import sealing
 from comity.protocol.serialization.identifiers import sha256
@@ -45,7 +45,7 @@ class Upload:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class RetainedFiles:
     """The files of a partition that stay, and its highest recorded generation."""
 
     folder: Path
@@ -70,7 +70,7 @@ def size_of(path: Path) -> int | None:
     return None
 
 
-class SharedFiles:
+class SharedFileStore:
     """The folder `shared` of a home. Several threads can use it."""
 
     def __init__(self, root: Path, bytes_max: int) -> None:
@@ -82,7 +82,7 @@ class SharedFiles:
         folder = self._root / _name_of(asset)
         return folder if partition is None else folder / _name_of(partition)
 
-    def path_of(self, version: Actuation) -> Path:
+    def path_of(self, version: MaterializationRecord) -> Path:
         digest = (version.shared or version.content).digest.hex()
         name = f"{version.generation}-{digest}{_SEALED if version.seal else ''}"
         return self.folder_of(version.asset, version.partition) / name
@@ -120,10 +120,10 @@ class SharedFiles:
             self._delete([draft])
             self._used = None
             text = f"The node can't store the shared file in {self._root}: {exc.strerror}"
-            raise Refused(
+            raise RequestRefusedError(
                 "shares_full", text, hint="Free up space on that disk, then run the step again."
             ) from exc
-        except Refused:
+        except RequestRefusedError:
             self._delete([draft])
             raise
 
@@ -151,7 +151,7 @@ class SharedFiles:
             attempts = (path for path in _entries(draft.parent) if _generation(path) >= _generation(draft))
             self._delete([path for path in attempts if path != draft])
         if self._used + more > self._bytes_max:
-            raise Refused(
+            raise RequestRefusedError(
                 "shares_full",
                 f"Storing this file would exceed the node's quota of {self._bytes_max:,} bytes for shared"
                 " assets.",
@@ -171,7 +171,7 @@ class SharedFiles:
         draft.replace(whole.with_name(whole.name + _SEALED) if sealed_digest else whole)
         sync_folder(whole.parent)
 
-    def keep_only(self, wanted: Wanted) -> None:
+    def keep_only(self, wanted: RetainedFiles) -> None:
         """Delete the other files of a partition. Those of a later generation wait for their record."""
 
         def stays(path: Path) -> bool:
@@ -219,8 +219,8 @@ def _generation(path: Path) -> int:
     return int(number) if number.isdecimal() else 0
 
 
-def _broken(why: str) -> Refused:
-    return Refused(
+def _broken(why: str) -> RequestRefusedError:
+    return RequestRefusedError(
         "transfer_broken", f"The node did not receive the complete file to share with partners: {why}."
     )
 

@@ -53,7 +53,7 @@ _LIKE_ADDRESS: Final = re.compile(r"$|\s*[A-Za-z][\w+-]*:|(?!\./).*([?;]| --?\w)
 _FORMS: Final = "pkcs11:token=NAME;object=NAME?module-path=FILE or command:PROGRAM ARGUMENTS?public-key=FILE"
 
 
-class Device:
+class SigningDevice:
     """A `Signer` at an address. After one failure it tries nothing more, so a wrong PIN costs one attempt.
 
     Args:
@@ -225,16 +225,16 @@ class Device:
         )
 
 
-KeyName: TypeAlias = Path | str | Device
+KeyReference: TypeAlias = Path | str | SigningDevice
 """A key as a caller names it: a text is a file or an address."""
 
 
-def key_place(named: KeyName) -> Path | Device:
+def key_place(named: KeyReference) -> Path | SigningDevice:
     """The file or the device that is meant. A mistyped address never becomes the name of a new key file."""
     if not isinstance(named, str):
         return named
     is_address = _LIKE_ADDRESS.match(named) and not os.path.exists(named)  # noqa: PTH110  it raises no error
-    return Device(named) if is_address else Path(named)
+    return SigningDevice(named) if is_address else Path(named)
 
 
 @contextmanager

@@ -12,21 +12,21 @@ import os
 from collections.abc import Collection
 from typing import Literal
 
-from comity.node.client.permit_values import LISTED_BYTES, LISTED_MAX, ListedValues
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.subject_index_schemas import IndexPartForm
+from comity.node.client.permit_values import LISTED_BYTES, LISTED_MAX, FilterListValues
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.subject_index_schemas import IndexPartRequest
 from comity.node.data_subjects.subject_index import (
     HASH_BYTES,
     HEADING_BYTES_MAX,
     INDEX_BYTES_MAX,
     SPELLING,
-    Heading,
+    IndexHeader,
     has_subject,
     heading_of,
     keyed,
 )
 from comity.node.node_dir.data_keys import derived_key
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translated
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
@@ -37,7 +37,7 @@ def salt_of(start: str, partition: str) -> str:
     return sha256(id_in_form(start, "start") + partition.encode()).hex()
 
 
-def keep_part(home: Home, form: IndexPartForm) -> bool:
+def keep_part(home: NodeDirectory, form: IndexPartRequest) -> bool:
     """Write a part of an index. Returns whether the whole index is on disk. A part may be sent again.
 
     Raises:
@@ -47,7 +47,7 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
     digest = id_in_form(form.digest, "digest")
     path, end = home.subject_index(digest), form.offset + len(form.data)
     if not 0 <= form.offset < end <= form.size <= INDEX_BYTES_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             "Invalid upload of an index of person IDs. The part must lie within the index, and the index"
             f" can be at most {INDEX_BYTES_MAX} bytes.",
@@ -60,7 +60,9 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with os.fdopen(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY), "r+b") as file:
             if form.offset > file.seek(0, os.SEEK_END):
-                raise Refused("form_invalid", "offset: the previous part has not been uploaded", 422)
+                raise RequestRefusedError(
+                    "form_invalid", "offset: the previous part has not been uploaded", 422
+                )
             file.seek(form.offset)
             file.write(form.data)
             if end < form.size:
@@ -68,14 +70,16 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
             file.seek(0)
             if hashlib.file_digest(file, "sha256").digest() != digest:
                 draft.unlink()
-                raise Refused("form_invalid", "digest: the uploaded parts don't match this digest", 422)
+                raise RequestRefusedError(
+                    "form_invalid", "digest: the uploaded parts don't match this digest", 422
+                )
             os.fsync(file.fileno())
         draft.replace(path)
         sync_folder(path.parent)
     return True
 
 
-def require_kept(home: Home, digest: str, salts: Collection[str]) -> None:
+def require_kept(home: NodeDirectory, digest: str, salts: Collection[str]) -> None:
     """Check that the home has the index of a version, before a record names it.
 
     Raises:
@@ -83,7 +87,7 @@ def require_kept(home: Home, digest: str, salts: Collection[str]) -> None:
     """
     heading = heading_in(home, id_in_form(digest, "subjects"))
     if heading is None or heading.salt not in salts:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             "subjects: the node has no index with this digest for this version. Upload the index of person"
             " IDs before recording the version.",
@@ -92,7 +96,7 @@ def require_kept(home: Home, digest: str, salts: Collection[str]) -> None:
 
 
 def search(
-    home: Home, digest: bytes, subject: str
+    home: NodeDirectory, digest: bytes, subject: str
 ) -> tuple[str, bool] | Literal["missing", "changed", "key_missing"]:
     """The column of an index, and whether the index has a subject; or why it cannot be searched."""
     try:
@@ -116,19 +120,19 @@ def search(
         return "changed"
 
 
-def column_of(home: Home, digest: bytes) -> str:
+def column_of(home: NodeDirectory, digest: bytes) -> str:
     """The column whose subjects an index has; empty if the index cannot be read."""
     return getattr(heading_in(home, digest), "column", "")
 
 
-def heading_in(home: Home, digest: bytes) -> Heading | None:
+def heading_in(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
     """The heading of an index; None if the index cannot be read."""
     with contextlib.suppress(OSError), home.subject_index(digest).open("rb") as file:
         return heading_of(file.read(HEADING_BYTES_MAX))
     return None
 
 
-def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:
+def listed(home: NodeDirectory, digest: bytes, *, in_any_spelling: bool) -> FilterListValues:
     """The subjects of an index, for work that leaves out rows by them.
 
     Raises:
@@ -154,4 +158,4 @@ def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:
             "it was created by an earlier version of Comity, so it would miss IDs that are formatted"
             " differently"
         )
-    return ListedValues(key, bytes(hashes), heading.pseudonyms, bytes(spellings))
+    return FilterListValues(key, bytes(hashes), heading.pseudonyms, bytes(spellings))

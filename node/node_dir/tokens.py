@@ -9,7 +9,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from comity.node.node_dir.node_directory import ROLES, Home
+from comity.node.node_dir.node_directory import ROLES, NodeDirectory
 from comity.node.node_dir.private_files import read_private, write_file
 from comity.node.os_utils.process_lock import how_to_stop
 from comity.protocol.errors import ConfigError
@@ -18,7 +18,7 @@ TOKEN_BYTES: Final = 32
 TOKEN_FILE_BYTES_MAX: Final = 4_096
 
 
-def make_tokens(home: Home) -> None:
+def make_tokens(home: NodeDirectory) -> None:
     """Make a token for every role that has none, readable by the owner alone.
 
     Raises:
@@ -45,6 +45,6 @@ def read_token(path: Path) -> bytes:
     return token
 
 
-def read_tokens(home: Home) -> dict[str, bytes]:
+def read_tokens(home: NodeDirectory) -> dict[str, bytes]:
     """Raises: ConfigError: as `read_token`."""
     return {role: read_token(home.token(role)) for role in ROLES}

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 
-class Note(msgspec.Struct, frozen=True):
+class WildcardCopy(msgspec.Struct, frozen=True):
     """An asset that partners get because of a wildcard, as the node noted it when a run reported the copy.
 
     Attributes:

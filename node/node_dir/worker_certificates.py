@@ -29,7 +29,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from comity.node.node_dir.address import host_and_port
 from comity.node.node_dir.config import Config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, read_private, write_file
 from comity.protocol.errors import ConfigError
 
@@ -46,7 +46,7 @@ LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 
 
 @dataclass(frozen=True, slots=True)
-class _Issuer:
+class _CertificateAuthority:
     """The node's own certificate authority."""
 
     certificate: x509.Certificate
@@ -60,7 +60,7 @@ def names_of(config: Config) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*named, *LOOPBACK)))
 
 
-def trusted_by_workers(home: Home, config: Config, now: int) -> str:
+def trusted_by_workers(home: NodeDirectory, config: Config, now: int) -> str:
     """The value of `COMITY_CA`: the certificate that workers trust, in base64 on one line.
 
     Raises:
@@ -73,7 +73,7 @@ def trusted_by_workers(home: Home, config: Config, now: int) -> str:
     return base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()
 
 
-def server_files(home: Home, config: Config, now: int) -> tuple[Path, Path]:
+def server_files(home: NodeDirectory, config: Config, now: int) -> tuple[Path, Path]:
     """The files of the server certificate and of its key. The node's own certificate is made anew if it ends soon.
 
     Raises:
@@ -88,7 +88,7 @@ def server_files(home: Home, config: Config, now: int) -> tuple[Path, Path]:
     return path, path
 
 
-def server_certificate(home: Home, config: Config) -> x509.Certificate:
+def server_certificate(home: NodeDirectory, config: Config) -> x509.Certificate:
     """The certificate that the node shows to workers.
 
     Raises:
@@ -135,7 +135,7 @@ def _certificates(path: Path) -> list[x509.Certificate]:
         raise ConfigError(f"{path} doesn't contain a PEM certificate.") from exc
 
 
-def _authority(home: Home, now: int) -> _Issuer:
+def _authority(home: NodeDirectory, now: int) -> _CertificateAuthority:
     path = home.worker_authority
     if not path.exists():
         _make_authority(path, now)
@@ -149,7 +149,7 @@ def _authority(home: Home, now: int) -> _Issuer:
         raise ConfigError(f"{path} contains an unsupported type of key. {_ANEW}")
     if certificate.not_valid_after_utc.timestamp() <= now:
         raise ConfigError(f"The CA certificate in {path} has expired. {_ANEW}")
-    return _Issuer(certificate, key)
+    return _CertificateAuthority(certificate, key)
 
 
 _ANEW: Final = "Delete the file, restart the node, and issue new worker tokens with `comity worker issue`."
@@ -173,7 +173,7 @@ def _make_authority(path: Path, now: int) -> None:
             raise
 
 
-def _new_server_pem(issuer: _Issuer, names: Sequence[str], now: int) -> bytes:
+def _new_server_pem(issuer: _CertificateAuthority, names: Sequence[str], now: int) -> bytes:
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Comity node")])
     authority = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key())
@@ -189,7 +189,7 @@ def _new_server_pem(issuer: _Issuer, names: Sequence[str], now: int) -> bytes:
     return _pem(key, certificate)
 
 
-def _is_still_good(path: Path, issuer: _Issuer, names: Sequence[str], now: int) -> bool:
+def _is_still_good(path: Path, issuer: _CertificateAuthority, names: Sequence[str], now: int) -> bool:
     """Whether the certificate in a file is still good for some time, for all names, and from this authority."""
     if not path.exists():
         return False

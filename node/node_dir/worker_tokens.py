@@ -15,7 +15,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_private, sync_folder, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import AssetPattern, Realm, pattern_matches
@@ -51,7 +51,7 @@ class WorkerToken(msgspec.Struct, frozen=True):
         return any(pattern_matches(pattern, asset) for pattern in self.assets)
 
 
-def issue(home: Home, name: str, assets: tuple[str, ...], realm: str, now: int, ends: int) -> str:
+def issue(home: NodeDirectory, name: str, assets: tuple[str, ...], realm: str, now: int, ends: int) -> str:
     """Make a token, and return it. It cannot be shown again.
 
     Raises:
@@ -78,13 +78,13 @@ def issue(home: Home, name: str, assets: tuple[str, ...], realm: str, now: int, 
     return secret
 
 
-def extend(home: Home, name: str, now: int, ends: int) -> None:
+def extend(home: NodeDirectory, name: str, now: int, ends: int) -> None:
     """Let a token last longer, with the same secret and bounds. Raises: ConfigError: it was revoked meanwhile."""
     token = msgspec.structs.replace(_read(home, name), issued=now, ends=ends)
     write_file(home.worker(name), msgspec.json.encode(token))
 
 
-def revoke(home: Home, name: str) -> None:
+def revoke(home: NodeDirectory, name: str) -> None:
     """End a token. The node refuses it from its next call on.
 
     Raises:
@@ -102,7 +102,7 @@ def revoke(home: Home, name: str) -> None:
         raise ConfigError(f"Can't delete {home.worker(name)}: {exc.strerror}") from exc
 
 
-def list_tokens(home: Home) -> list[WorkerToken]:
+def list_tokens(home: NodeDirectory) -> list[WorkerToken]:
     """The tokens by name, those that have ended included.
 
     Raises:
@@ -111,7 +111,7 @@ def list_tokens(home: Home) -> list[WorkerToken]:
     return [_read(home, path.stem) for path in sorted(home.workers.glob("*.json"))]
 
 
-def token_of(home: Home, given: bytes) -> WorkerToken | None:
+def token_of(home: NodeDirectory, given: bytes) -> WorkerToken | None:
     """The entry of a token that a caller has sent; None if it is unknown or revoked.
 
     Raises:
@@ -134,7 +134,7 @@ def _require_name(name: str) -> None:
         raise ConfigError(f"Invalid worker name {name!r:.80}. Use {NAME_WANTED}.")
 
 
-def _read(home: Home, name: str) -> WorkerToken:
+def _read(home: NodeDirectory, name: str) -> WorkerToken:
     path = home.worker(name)
     data = read_private(path, FILE_BYTES_MAX, "file")
     try:

@@ -13,9 +13,9 @@ from typing import Final
 
 import trio
 
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.held_run_lookup import held_runs
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.serialization.identifiers import sha256
@@ -45,10 +45,10 @@ def stamp(core: CoalitionCore) -> bytes:
     return sha256(b"\n".join(parts))
 
 
-class Watch:
+class ChangeWatcher:
     """Looks for news while there are streams, and wakes the streams if something is new."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: CoalitionService) -> None:
         self._service = service
         self._streams = 0
         self._wanted = trio.Event()
@@ -78,7 +78,7 @@ class Watch:
     def require_place(self) -> None:
         """Raise `Refused` with the code `busy` if `STREAMS_MAX` streams are open."""
         if self._streams >= STREAMS_MAX:
-            raise Refused(
+            raise RequestRefusedError(
                 "busy", f"The web UI is already open in {STREAMS_MAX} tabs. Close one and try again.", 503
             )
 

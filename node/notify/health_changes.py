@@ -14,7 +14,7 @@ LOOK_EVERY_S: Final = 5.0
 """The least time between two looks. The webhook wakes for each step."""
 
 
-class HealthChanges:
+class HealthChangeDetector:
     """Finds the news between two looks. Times are monotonic seconds. A node that starts reports its problems again."""
 
     def __init__(self) -> None:

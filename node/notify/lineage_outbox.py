@@ -13,17 +13,17 @@ from msgspec.structs import replace
 
 from comity.node.client.problems import id_in_form
 from comity.node.client.step_schemas import (
-    ActuationAnswer,
-    ActuationForm,
-    DatasetForm,
-    FailureAnswer,
-    FailureForm,
+    DatasetLocation,
+    FailureRequest,
+    FailureResponse,
+    MaterializationRequest,
+    MaterializationResponse,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.intents.drafting.drafts import RUN_CHARS
-from comity.node.store.state_rows import Dataset, Failure, Outbox
-from comity.protocol.bodies.execution import Actuation, Permit, Start
+from comity.node.store.state_rows import DatasetRow, LineageOutboxRow, StepFailureRow
+from comity.protocol.bodies.execution import MaterializationRecord, Permit, Start
 from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.verified import only
 
@@ -38,71 +38,73 @@ CODE_CHARS_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class OutboxPosition:
     """A number of records of the node's own log, and a number of failures."""
 
     records: int
     failures: int
 
 
-def _outbox(core: CoalitionCore) -> Outbox:
+def _outbox(core: CoalitionCore) -> LineageOutboxRow:
     """The outbox of a coalition. A new outbox begins now, and leaves older records out."""
-    outbox = core.store.find(Outbox, core.coalition)
+    outbox = core.store.find(LineageOutboxRow, core.coalition)
     if outbox is None:
-        outbox = Outbox(core.coalition, core.store.own_log_size(core.coalition, "execution"), 0, 0)
+        outbox = LineageOutboxRow(core.coalition, core.store.own_log_size(core.coalition, "execution"), 0, 0)
         core.store.save(outbox)
     return outbox
 
 
-def begin(core: CoalitionCore) -> Position:
+def begin(core: CoalitionCore) -> OutboxPosition:
     """Return the position up to which events were sent."""
     outbox = _outbox(core)
-    return Position(outbox.records_sent, outbox.failures_sent)
+    return OutboxPosition(outbox.records_sent, outbox.failures_sent)
 
 
-def end(core: CoalitionCore) -> Position:
-    return Position(core.store.own_log_size(core.coalition, "execution"), _outbox(core).failures)
+def end(core: CoalitionCore) -> OutboxPosition:
+    return OutboxPosition(core.store.own_log_size(core.coalition, "execution"), _outbox(core).failures)
 
 
-def mark_sent(core: CoalitionCore, sent: Position) -> None:
+def mark_sent(core: CoalitionCore, sent: OutboxPosition) -> None:
     core.store.save(replace(_outbox(core), records_sent=sent.records, failures_sent=sent.failures))
 
 
-def unsent(core: CoalitionCore, sent: Position, last: Position) -> tuple[list[bytes] | Failure, Position]:
+def unsent(
+    core: CoalitionCore, sent: OutboxPosition, last: OutboxPosition
+) -> tuple[list[bytes] | StepFailureRow, OutboxPosition]:
     """The next failure, or the ids of the next records, up to `last`; and the position after them."""
     number = max(sent.failures, last.failures - FAILURES_MAX)
-    failure = core.store.find(Failure, core.coalition, number) if number < last.failures else None
+    failure = core.store.find(StepFailureRow, core.coalition, number) if number < last.failures else None
     if failure is not None and failure.records_before <= sent.records:
-        return failure, Position(sent.records, number + 1)
+        return failure, OutboxPosition(sent.records, number + 1)
     stop = min(
         sent.records + RECORDS_TOGETHER, failure.records_before if failure is not None else last.records
     )
     ids = core.store.own_log(core.coalition, "execution", sent.records, RECORDS_TOGETHER)
     later = core.store.own_log(core.coalition, "execution", stop, RECORDS_TOGETHER)
     # Pruning leaves gaps in the log, so the first answer may reach beyond `stop`.
-    return [record for record in ids if record not in later], Position(stop, number)
+    return [record for record in ids if record not in later], OutboxPosition(stop, number)
 
 
-def place_of(core: CoalitionCore, realm: str, asset: str, partition: str) -> DatasetForm | None:
+def place_of(core: CoalitionCore, realm: str, asset: str, partition: str) -> DatasetLocation | None:
     """The place in which the newest version of a slot was written, if the bridge has told it."""
-    dataset = core.coalitions.first.store.find(Dataset, realm, asset, partition)
-    return DatasetForm(dataset.namespace, dataset.name) if dataset is not None else None
+    dataset = core.coalitions.first.store.find(DatasetRow, realm, asset, partition)
+    return DatasetLocation(dataset.namespace, dataset.name) if dataset is not None else None
 
 
-def note_places(core: CoalitionCore, form: ActuationForm, answer: ActuationAnswer) -> None:
+def note_places(core: CoalitionCore, form: MaterializationRequest, answer: MaterializationResponse) -> None:
     """Keep the places of the versions that were recorded. The first coalition's store has them for all."""
     first = core.coalitions.first
     with first.store.batch():
         for asked, reply in zip((form, *form.also), (answer, *answer.also), strict=False):
             place, record = asked.dataset, bytes.fromhex(reply.actuation)
-            version = core.coalitions.holder(record, core).holdings.get(record, Actuation)
+            version = core.coalitions.holder(record, core).holdings.get(record, MaterializationRecord)
             if version is not None and place and len(place.namespace + place.name) <= NAME_CHARS_MAX:
                 slot = (version.header.realm, version.body.asset, version.body.partition)
                 if place_of(core, *slot) != place:
-                    first.store.save(Dataset(*slot, place.namespace, place.name))
+                    first.store.save(DatasetRow(*slot, place.namespace, place.name))
 
 
-def note_failure(core: CoalitionCore, form: FailureForm) -> FailureAnswer:
+def note_failure(core: CoalitionCore, form: FailureRequest) -> FailureResponse:
     """Keep the newest starts of a run that has failed, in each coalition that has decided on its step."""
     codes = [code[:CODE_CHARS_MAX] for code in form.codes[:CODES_MAX]]
     count = 0
@@ -119,12 +121,14 @@ def note_failure(core: CoalitionCore, form: FailureForm) -> FailureAnswer:
         if newest:
             _add_failure(coalition, list(newest.values()), codes)
         count += len(newest)
-    return FailureAnswer(count)
+    return FailureResponse(count)
 
 
 def _add_failure(core: CoalitionCore, starts: list[bytes], codes: list[str]) -> None:
     store, last, now = core.store, end(core), core.clock.now()
     with store.batch():
-        store.save(Failure(core.coalition, last.failures, last.records, now, pack(starts), pack(codes)))
-        store.forget(Failure, core.coalition, last.failures - FAILURES_MAX)
+        store.save(
+            StepFailureRow(core.coalition, last.failures, last.records, now, pack(starts), pack(codes))
+        )
+        store.forget(StepFailureRow, core.coalition, last.failures - FAILURES_MAX)
         store.save(replace(_outbox(core), failures=last.failures + 1))

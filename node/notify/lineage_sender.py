@@ -15,13 +15,13 @@ import msgspec
 import structlog
 import trio
 
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.formats.lineage_data import Json
-from comity.node.formats.openlineage import RunEvents
+from comity.node.formats.openlineage import RunEventBuilder
 from comity.node.notify import lineage_outbox as outbox
-from comity.node.notify.webhook import PAUSE_S_MAX, PAUSE_S_MIN, Endpoint
-from comity.node.store.state_rows import Failure
-from comity.protocol.bodies.contradictions import Slot
+from comity.node.notify.webhook import PAUSE_S_MAX, PAUSE_S_MIN, HttpEndpoint
+from comity.node.store.state_rows import StepFailureRow
+from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.identifiers import PRODUCTION
 
@@ -38,9 +38,9 @@ log = structlog.get_logger("comity.node.openlineage")
 class LineageSender:
     """Empties the outbox of one coalition. `token` is sent as a bearer token, unless it is empty."""
 
-    def __init__(self, service: Service, url: str, token: bytes) -> None:
+    def __init__(self, service: CoalitionService, url: str, token: bytes) -> None:
         self._service = service
-        self._endpoint = Endpoint(
+        self._endpoint = HttpEndpoint(
             url, lambda _: {"Authorization": f"Bearer {token.decode()}"} if token else {}
         )
 
@@ -58,13 +58,13 @@ class LineageSender:
             due, after = await trio.to_thread.run_sync(outbox.unsent, core, sent, last)
             namespace = f"{core.identity.member}/{core.name}"
             place, sentences = partial(outbox.place_of, core), await call(core.sentences)
-            maker = RunEvents(core.store, namespace, place, self._realm_of, sentences)
+            maker = RunEventBuilder(core.store, namespace, place, self._realm_of, sentences)
             events = _encoded(maker, due)
             while body := await trio.to_thread.run_sync(next, events, b""):
                 await self._deliver(body)
             await call(outbox.mark_sent, core, sent := after)
 
-    def _realm_of(self, slot: Slot) -> str:
+    def _realm_of(self, slot: VersionSlot) -> str:
         """Events are made in a thread of their own, and only the worker thread may look into other coalitions."""
         versions = trio.from_thread.run(
             self._service.call, partial(self._service.core.coalitions.versions_in, slot)
@@ -84,9 +84,9 @@ class LineageSender:
             pause = min(2 * pause, PAUSE_S_MAX)
 
 
-def _encoded(maker: RunEvents, due: list[bytes] | Failure) -> Iterator[bytes]:
+def _encoded(maker: RunEventBuilder, due: list[bytes] | StepFailureRow) -> Iterator[bytes]:
     sources: dict[bytes, Iterator[Json]]
-    if isinstance(due, Failure):
+    if isinstance(due, StepFailureRow):
         starts, codes = msgspec.msgpack.decode(due.starts), msgspec.msgpack.decode(due.codes)
         sources = {start: maker.of_failure(start, due.at, codes) for start in starts}
     else:

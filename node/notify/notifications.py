@@ -19,17 +19,17 @@ import trio
 from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.intent_status import is_open, standing_of
 from comity.node.node_dir.config import Config
-from comity.node.notify.change_polling import Watch
-from comity.node.notify.health_changes import HealthChanges
+from comity.node.notify.change_polling import ChangeWatcher
+from comity.node.notify.health_changes import HealthChangeDetector
 from comity.node.notify.webhook import Webhook
 from comity.node.views import intents_and_decisions, waiting_list
 from comity.node.views.health import health
 from comity.node.views.intents_and_decisions import intent_row
 from comity.node.views.invalidated_versions import own_wrong, wrong_version
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 
 Event: TypeAlias = Literal[
     "waits", "held", "declined", "refused", "decided", "taken_back", "marked", "health"
@@ -53,7 +53,7 @@ _SETTLED: Final = frozenset({"permitted", "refused", "expired", "withdrawn"})
 
 
 @dataclass(frozen=True, slots=True)
-class Situation:
+class NotificationSnapshot:
     """Everything that can be reported at one time, by intent.
 
     Attributes:
@@ -78,7 +78,7 @@ class Situation:
 
 def situation(
     core: CoalitionCore, known: Collection[str], wrong: AbstractSet[str] | None = None
-) -> Situation:
+) -> NotificationSnapshot:
     """Return everything that can be reported now. A function of the core.
 
     Args:
@@ -106,7 +106,7 @@ def situation(
             approved.add(name)
     wrong_now = {f"{entry.actuation.hex()} {entry.state}": entry.actuation for entry in own_wrong(core)}
     fresh = [key for key in wrong_now if wrong is not None and key not in wrong][:WRONG_MAX]
-    return Situation(
+    return NotificationSnapshot(
         waiting,
         refused,
         frozenset(row["intent"] for row in rows if row["standing"] == "asking"),
@@ -119,7 +119,7 @@ def situation(
 
 def _wrong_row(core: CoalitionCore, version: bytes) -> Json:
     """The row of the intent that a wrong version was made for, with the version; None if there is nothing to report."""
-    record = core.holdings.get(version, Actuation)
+    record = core.holdings.get(version, MaterializationRecord)
     shown = wrong_version(core, record) if record is not None else None
     intent = core.holdings.get(record.body.intent, Intent) if record is not None else None
     if shown is None or intent is None:
@@ -142,7 +142,7 @@ def _name_of(row: Json) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class IntentNews:
+class IntentNotification:
     event: Event
     row: Json
 
@@ -166,7 +166,7 @@ _BEFORE: Final = _LastNotification("waits", _UNASKED, frozenset())
 """Stands for a notification that an earlier process may have sent. It equals no notification of this process."""
 
 
-class IntentChanges:
+class IntentChangeDetector:
     """Finds the news between two looks. It uses no clock and no network.
 
     Args:
@@ -174,7 +174,7 @@ class IntentChanges:
         begun: the situation at the start, before anything new happened. If None, the first look provides it.
     """
 
-    def __init__(self, waited: Iterable[str] = (), begun: Situation | None = None) -> None:
+    def __init__(self, waited: Iterable[str] = (), begun: NotificationSnapshot | None = None) -> None:
         self._told: dict[str, _LastNotification] = dict.fromkeys(waited, _BEFORE)
         self._refused: set[str] | None = set(begun.refused) if begun is not None else None
         self.wrong: frozenset[str] | None = begun.wrong if begun is not None else None
@@ -185,9 +185,9 @@ class IntentChanges:
         """The intents that were reported as waiting."""
         return tuple(self._told)
 
-    def news(self, now: Situation) -> list[IntentNews]:
+    def news(self, now: NotificationSnapshot) -> list[IntentNotification]:
         """Return what is to be reported, and remember that it was reported."""
-        news: list[IntentNews] = []
+        news: list[IntentNotification] = []
         for intent, row in now.waiting.items():
             latest = _notification_of(row)
             before = self._told.get(intent)
@@ -196,9 +196,9 @@ class IntentChanges:
             self._told.pop(intent, None)
             self._told[intent] = latest
             if before is None or (before.event, before.lacks) != (latest.event, latest.lacks):
-                news.append(IntentNews(latest.event, row))
+                news.append(IntentNotification(latest.event, row))
             elif latest.declined - before.declined:
-                news.append(IntentNews("declined", row))
+                news.append(IntentNotification("declined", row))
         for intent in [name for name in self._told if name not in now.waiting and name not in now.asking]:
             if intent in now.approved:
                 # If the intent waits again, that is reported again.
@@ -206,16 +206,16 @@ class IntentChanges:
                 continue
             del self._told[intent]
             if intent in now.settled:
-                news.append(IntentNews("decided", now.settled[intent]))
+                news.append(IntentNotification("decided", now.settled[intent]))
         waited = {piece.row["intent"] for piece in news}
         if self._refused is not None:
             fresh = [i for i in now.refused if i not in self._refused and i not in waited]
-            news += [IntentNews("refused", now.refused[intent]) for intent in fresh]
+            news += [IntentNotification("refused", now.refused[intent]) for intent in fresh]
         self._refused = set(now.refused)
         for row in now.wrong_told.values():
             if row is not None:
                 news.append(
-                    IntentNews("marked" if row["version"]["state"] == "marked" else "taken_back", row)
+                    IntentNotification("marked" if row["version"]["state"] == "marked" else "taken_back", row)
                 )
         known = now.wrong if self.wrong is None else self.wrong | set(now.wrong_told)
         self.wrong = known & now.wrong
@@ -224,14 +224,14 @@ class IntentChanges:
         return news
 
 
-def changes_from_now(core: CoalitionCore) -> IntentChanges:
+def changes_from_now(core: CoalitionCore) -> IntentChangeDetector:
     """Return an `IntentChanges` that begins with the present situation.
 
     A node that starts calls this before anything that waits can be decided. A later first look would find some intents
     decided already, and nobody would hear of that.
     """
     begun = situation(core, ())
-    return IntentChanges((*(intent.hex() for intent in core.waited), *begun.waiting), begun)
+    return IntentChangeDetector((*(intent.hex() for intent in core.waited), *begun.waiting), begun)
 
 
 @dataclass
@@ -243,13 +243,13 @@ class Notifier:
         seen: returns what the transport has seen of other nodes.
     """
 
-    service: Service
-    watch: Watch
+    service: CoalitionService
+    watch: ChangeWatcher
     config: Config
     page: Callable[[], str]
     seen: Callable[[], Mapping[str, PeerConnection]] = dict
-    _changes: IntentChanges = field(default_factory=IntentChanges)
-    _health: HealthChanges = field(default_factory=HealthChanges)
+    _changes: IntentChangeDetector = field(default_factory=IntentChangeDetector)
+    _health: HealthChangeDetector = field(default_factory=HealthChangeDetector)
 
     async def begin(self) -> None:
         """Record the present situation, before the node does anything."""
@@ -290,10 +290,10 @@ class Notifier:
             ("intent", "standing", "requester", "purpose", "realm", "run"), ""
         )
         row |= {"member": member, "at": 0, "assets": []}
-        message = self._message(IntentNews("health", row), [], core.clock.now())
+        message = self._message(IntentNotification("health", row), [], core.clock.now())
         return message | {"page": self.page(), "coalition": core.name, "problems": problems}
 
-    def _message(self, news: IntentNews, causes: Json, now: int) -> Json:
+    def _message(self, news: IntentNotification, causes: Json, now: int) -> Json:
         row = news.row
         page = self.page()
         version = row.get("version")

@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from comity import __version__
-from comity.node.os_utils.outgoing_http import Route, hang_up, route_to
+from comity.node.os_utils.outgoing_http import HttpRoute, hang_up, route_to
 from comity.protocol.errors import ConfigError
 
 QUEUE_MAX: Final = 256
@@ -50,7 +50,7 @@ log = structlog.get_logger("comity.node.webhook")
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class DeliveryFailure:
     """Why a notification was not accepted, whether it is sent again, and the pause that the receiver asks for."""
 
     why: str
@@ -66,7 +66,7 @@ def signature(secret: bytes, at: int, body: bytes) -> str:
     return f"t={at},v1={code}"
 
 
-class Endpoint:
+class HttpEndpoint:
     """Posts JSON to an http or https URL that was checked before. `headers` returns further headers for a body."""
 
     def __init__(self, url: str, headers: Callable[[bytes], dict[str, str]]) -> None:
@@ -76,20 +76,20 @@ class Endpoint:
         self.host = self._url.hostname or ""
         """The URL may hold a secret of the receiver's, so only its host is logged."""
 
-    async def attempt(self, body: bytes) -> Failure | None:
+    async def attempt(self, body: bytes) -> DeliveryFailure | None:
         """Try once. Returns None if the request was accepted."""
         try:
             route = route_to(self._url, TIMEOUT_S)
         except ConfigError as exc:
-            return Failure(str(exc), is_final=True)
+            return DeliveryFailure(str(exc), is_final=True)
         with trio.move_on_after(TIMEOUT_S):
             return await trio.to_thread.run_sync(
                 self._post, route, body, abandon_on_cancel=True, limiter=self._threads
             )
         hang_up(route.connection.sock)
-        return Failure(f"the request timed out{route}")
+        return DeliveryFailure(f"the request timed out{route}")
 
-    def _post(self, route: Route, body: bytes) -> Failure | None:
+    def _post(self, route: HttpRoute, body: bytes) -> DeliveryFailure | None:
         """Send one request. Transport errors are failures, too."""
         headers = {"Content-Type": "application/json", "User-Agent": f"comity/{__version__}"}
         try:
@@ -98,16 +98,16 @@ class Endpoint:
             )
             answer = route.connection.getresponse()
         except (OSError, http.client.HTTPException, ValueError) as exc:
-            return Failure(f"{type(exc).__name__}: {exc}"[:200] + str(route))
+            return DeliveryFailure(f"{type(exc).__name__}: {exc}"[:200] + str(route))
         finally:
             route.connection.close()
         status = answer.status
         if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
             return None
         if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _AGAIN:
-            return Failure(f"rejected with status {status}{route}", is_final=True, status=status)
+            return DeliveryFailure(f"rejected with status {status}{route}", is_final=True, status=status)
         pause_s = retry_after_s(answer.getheader("Retry-After", ""))
-        return Failure(f"status {status}{route}", pause_s=pause_s, status=status)
+        return DeliveryFailure(f"status {status}{route}", pause_s=pause_s, status=status)
 
 
 class Webhook:
@@ -120,7 +120,7 @@ class Webhook:
     """
 
     def __init__(self, url: str, secret: bytes, count: Callable[[str], None]) -> None:
-        self._endpoint = Endpoint(url, self._headers)
+        self._endpoint = HttpEndpoint(url, self._headers)
         self._secret = secret
         self._count = count
         self._queue: deque[tuple[str, bytes]] = deque()

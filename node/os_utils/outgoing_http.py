@@ -37,7 +37,7 @@ class Proxy:
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class HttpRoute:
     """The way to a URL: a connection that is not open yet, the target of a request, and headers for the proxy."""
 
     connection: http.client.HTTPConnection
@@ -50,7 +50,7 @@ class Route:
         return f" (via the proxy {self.proxy})" if self.proxy is not None else ""
 
 
-def route_to(url: SplitResult, timeout_s: float) -> Route:
+def route_to(url: SplitResult, timeout_s: float) -> HttpRoute:
     """The way to an http or https URL.
 
     Raises:
@@ -60,11 +60,11 @@ def route_to(url: SplitResult, timeout_s: float) -> Route:
     target = (url.path or "/") + (f"?{url.query}" if url.query else "")
     proxy = proxy_for(url.scheme, host, port)
     if url.scheme == "https":
-        return Route(_Tunnel(host, port, timeout_s, proxy), target, {}, proxy)
+        return HttpRoute(_TunnelingHTTPSConnection(host, port, timeout_s, proxy), target, {}, proxy)
     if proxy is None:
-        return Route(http.client.HTTPConnection(host, port, timeout=timeout_s), target, {})
+        return HttpRoute(http.client.HTTPConnection(host, port, timeout=timeout_s), target, {})
     connection = http.client.HTTPConnection(proxy.host, proxy.port, timeout=timeout_s)
-    return Route(connection, f"http://{_bracketed(host)}:{port}{target}", proxy.headers, proxy)
+    return HttpRoute(connection, f"http://{_bracketed(host)}:{port}{target}", proxy.headers, proxy)
 
 
 def hang_up(*sockets: socket.socket | None) -> None:
@@ -111,7 +111,7 @@ def proxy_at(text: str, password: bytes = b"") -> Proxy:
     return Proxy(parts.hostname, parts.port or _PORTS["http"], headers)
 
 
-class _Tunnel(http.client.HTTPSConnection):
+class _TunnelingHTTPSConnection(http.client.HTTPSConnection):
     """A connection to an https server, through a proxy if one is given.
 
     Python's own tunnel asks for IPv6 addresses in a form that proxies do not understand (before Python 3.12).

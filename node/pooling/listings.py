@@ -18,20 +18,20 @@ from comity.attestation.state_machines.pooling import (
 )
 from comity.attestation.state_machines.releases import recipients
 from comity.node.access_checks.authorization import clear
-from comity.node.access_checks.request import Request
+from comity.node.access_checks.request import AccessRequest
 from comity.node.agents.result_rows import figures_in
-from comity.node.client.pool_schemas import OfferedTable, OfferEntry, OwnOffer, QuestionEntry
-from comity.node.client.problems import Refused, join_sentences
-from comity.node.client.runner_pipe import Done
+from comity.node.client.pool_schemas import OfferedTable, OfferEntry, OwnOffer, PooledQueryEntry
+from comity.node.client.problems import RequestRefusedError, join_sentences
+from comity.node.client.runner_pipe import JobResult
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.pooled_queries import own_asset, own_versions, questions
 from comity.node.derived_state.versions import held_version
 from comity.node.node_dir import pool_files
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.pooling import site_responses
-from comity.node.pooling.site_responses import Standing
+from comity.node.pooling.site_responses import ResponseStatus
 from comity.protocol.bodies.execution import ShareRelease
-from comity.protocol.pooling.display_tables import FigureTable
+from comity.protocol.pooling.display_tables import DisplayTable
 from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, is_answer
 
 IN_ONE_TURN: Final = 16
@@ -69,12 +69,12 @@ def _offer_entry(core: CoalitionCore, offer: OfferRecord) -> OfferEntry:
     )
 
 
-def failure_of(done: Done) -> str:
+def failure_of(done: JobResult) -> str:
     """Why a job has failed, for the site's own people."""
     return join_sentences(done.message, done.private)
 
 
-def own_offer(core: CoalitionCore, home: Home, offer: OfferRecord, checked: Done) -> OwnOffer:
+def own_offer(core: CoalitionCore, home: NodeDirectory, offer: OfferRecord, checked: JobResult) -> OwnOffer:
     form, table = pool_files.form_of(home, offer.id), offer.body.table
     problems = [*filter(None, [failure_of(checked)]), *checked.misfits]
     if checked.lacks_memory:
@@ -96,10 +96,14 @@ def own_offer(core: CoalitionCore, home: Home, offer: OfferRecord, checked: Done
 
 
 def question_entries(
-    core: CoalitionCore, home: Home, failures: Mapping[bytes, Standing], limit: int, beginning: str = ""
-) -> Iterator[list[QuestionEntry] | None]:
+    core: CoalitionCore,
+    home: NodeDirectory,
+    failures: Mapping[bytes, ResponseStatus],
+    limit: int,
+    beginning: str = "",
+) -> Iterator[list[PooledQueryEntry] | None]:
     """The newest questions whose ids have a beginning. Yields None in between, so that other work gets its turn."""
-    entries: list[QuestionEntry] = []
+    entries: list[PooledQueryEntry] = []
     for question in islice(
         (asked for asked in questions(core) if asked.id.hex().startswith(beginning)), limit
     ):
@@ -114,10 +118,10 @@ def question_entries(
     yield entries
 
 
-def question_entry(core: CoalitionCore, question: QuestionRecord) -> QuestionEntry:
+def question_entry(core: CoalitionCore, question: QuestionRecord) -> PooledQueryEntry:
     body, is_own = question.body, question.member == core.identity.member
     pooled = next(own_versions(core, question, POOLED), None)
-    return QuestionEntry(
+    return PooledQueryEntry(
         question=question.id.hex(),
         coalition=core.coalition.hex(),
         coalition_name=core.name,
@@ -134,12 +138,16 @@ def question_entry(core: CoalitionCore, question: QuestionRecord) -> QuestionEnt
 
 
 def _with_answer(
-    core: CoalitionCore, home: Home, question: QuestionRecord, entry: QuestionEntry, failure: Standing | None
-) -> QuestionEntry:
+    core: CoalitionCore,
+    home: NodeDirectory,
+    question: QuestionRecord,
+    entry: PooledQueryEntry,
+    failure: ResponseStatus | None,
+) -> PooledQueryEntry:
     left = [answer.id.hex() for answer in site_responses.versions_left(core, question)]
     newest = next((answer.id.hex() for answer in own_versions(core, question)), "")
     standing = failure or (
-        Standing("left") if newest in left else site_responses.standing_of(core, home, question)
+        ResponseStatus("left") if newest in left else site_responses.standing_of(core, home, question)
     )
     asset = own_asset(core, question, ANSWERS)
     return replace(
@@ -147,7 +155,7 @@ def _with_answer(
     )
 
 
-def figures_of(core: CoalitionCore, home: Home, version: bytes) -> FigureTable:
+def figures_of(core: CoalitionCore, home: NodeDirectory, version: bytes) -> DisplayTable:
     """The figures that this organization has pooled, or those of an own answer that has left.
 
     Raises:
@@ -156,10 +164,10 @@ def figures_of(core: CoalitionCore, home: Home, version: bytes) -> FigureTable:
     core = core.coalitions.holder(version, core)
     record = held_version(core, version)
     if is_answer(record.body.asset) and not recipients(core.holdings, record):
-        raise Refused(
+        raise RequestRefusedError(
             "look_refused",
             "This response has not been sent, so only an approver can view it.",
             hint="An approver can view it with `comity release show`.",
         )
-    cleared = clear(Request("check", core, [(core, record)]))
+    cleared = clear(AccessRequest("check", core, [(core, record)]))
     return figures_in(cleared, home, ShareRelease(NO_SALT, to=core.identity.node, role="check"))

@@ -10,37 +10,37 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.pooling import OfferRecord, is_withdrawn, offers_of, tables_in_force
-from comity.node.agents.tables import Table, newest_table, require_usable
-from comity.node.client.pool_schemas import OfferForm
-from comity.node.client.problems import Refused, first_of
+from comity.node.agents.tables import QueryTable, newest_table, require_usable
+from comity.node.client.pool_schemas import OfferRequest
+from comity.node.client.problems import RequestRefusedError, first_of
 from comity.node.client.runner_pipe import OfferedData
-from comity.node.client.step_schemas import StepForm
+from comity.node.client.step_schemas import StepRequest
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, governance_in, governs
 from comity.node.derived_state.automation_credentials import automation_of
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, credential_of
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, credential_of
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.messages.validation_errors import misfit
 from comity.node.node_dir import data_keys, pool_files
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.pooling.records import Offer, terms_digest
-from comity.protocol.pooling.terms import Terms
+from comity.protocol.pooling.terms import TableTerms
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, PRODUCTION, member_of, sha256
 
 
-def refused(message: str, hint: str = "") -> Refused:
-    return Refused("offer_refused", message, 409, hint)
+def refused(message: str, hint: str = "") -> RequestRefusedError:
+    return RequestRefusedError("offer_refused", message, 409, hint)
 
 
 def own_offer(core: CoalitionCore, table: str) -> OfferRecord | None:
     return offers_of(core.holdings, table).get(core.identity.member)
 
 
-def spelled(form: OfferForm, terms: Terms) -> OfferForm:
+def spelled(form: OfferRequest, terms: TableTerms) -> OfferRequest:
     """A form that names columns as the terms do. Raises: Refused: it names another column."""
     names = {name.casefold(): name for name in terms.names}
     for name in (*form.columns, *form.values, *form.lacks):
@@ -62,7 +62,7 @@ def spelled(form: OfferForm, terms: Terms) -> OfferForm:
     )
 
 
-def drafted(core: CoalitionCore, home: Home, form: OfferForm) -> tuple[Offer, bool]:
+def drafted(core: CoalitionCore, home: NodeDirectory, form: OfferRequest) -> tuple[Offer, bool]:
     """The body of an offer, and whether its memory is new.
 
     Raises:
@@ -90,7 +90,7 @@ def drafted(core: CoalitionCore, home: Home, form: OfferForm) -> tuple[Offer, bo
     if form.days < 1:
         raise refused("An offer must be valid for at least one day.")
     # Each answer is a step under this credential.
-    credential_of(core, StepForm("", "", "", "", "", []), Defaults("", automation_of(core)))
+    credential_of(core, StepRequest("", "", "", "", "", []), StepDefaults("", automation_of(core)))
     memory = _earlier_memory(core, home, form)
     offer = Offer(
         NO_SALT,
@@ -108,10 +108,10 @@ def drafted(core: CoalitionCore, home: Home, form: OfferForm) -> tuple[Offer, bo
     try:
         return msgspec.convert(msgspec.structs.asdict(offer), Offer), memory is None
     except msgspec.ValidationError as exc:
-        raise Refused("form_invalid", misfit(exc), 422) from exc
+        raise RequestRefusedError("form_invalid", misfit(exc), 422) from exc
 
 
-def _earlier_memory(core: CoalitionCore, home: Home, form: OfferForm) -> bytes | None:
+def _earlier_memory(core: CoalitionCore, home: NodeDirectory, form: OfferRequest) -> bytes | None:
     """The memory of earlier offers of the same table, or of the same data in any coalition. Withdrawals keep it."""
     memories: set[bytes] = set()
     for offer in (offer for holder in core.coalitions for offer in holder.holdings.every(Offer)):
@@ -131,11 +131,11 @@ def _earlier_memory(core: CoalitionCore, home: Home, form: OfferForm) -> bytes |
     return next(iter(memories), None)
 
 
-def source_name(core: CoalitionCore, form: OfferForm) -> str:
+def source_name(core: CoalitionCore, form: OfferRequest) -> str:
     return asset_id(core, form.asset) if form.asset else form.file
 
 
-def publish(core: CoalitionCore, home: Home, form: OfferForm, body: Offer) -> OfferRecord:
+def publish(core: CoalitionCore, home: NodeDirectory, form: OfferRequest, body: Offer) -> OfferRecord:
     """Sign an offer in the place of the earlier ones."""
     # An equal offer of the same second would be the record that is withdrawn here.
     body = msgspec.structs.replace(body, salt=secrets.token_bytes(len(NO_SALT)))
@@ -162,12 +162,12 @@ def _withdrawals(core: CoalitionCore, table: str, reason: str) -> list[SignedRec
     ]
 
 
-def memory_of(core: CoalitionCore, home: Home, offer: Offer) -> Path:
+def memory_of(core: CoalitionCore, home: NodeDirectory, offer: Offer) -> Path:
     restored_at = max((restore.at for restore in core.restored.read()), default=0)
     return pool_files.memory_path(home, offer.memory, restored_at)
 
 
-def data_behind(core: CoalitionCore, home: Home, offer: OfferRecord) -> OfferedData:
+def data_behind(core: CoalitionCore, home: NodeDirectory, offer: OfferRecord) -> OfferedData:
     """As `data_of`, for an offer in force."""
     form = pool_files.form_of(home, offer.id)
     if form is None:
@@ -175,7 +175,7 @@ def data_behind(core: CoalitionCore, home: Home, offer: OfferRecord) -> OfferedD
     return data_of(core, home, form, offer.body)
 
 
-def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> OfferedData:
+def data_of(core: CoalitionCore, home: NodeDirectory, form: OfferRequest, offer: Offer) -> OfferedData:
     """The offered data as they are now. Rules see a file as the asset with the table's name.
 
     Raises:
@@ -208,7 +208,7 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
     )
 
 
-def _own_usable_table(core: CoalitionCore, asset: str) -> Table:
+def _own_usable_table(core: CoalitionCore, asset: str) -> QueryTable:
     if member_of(asset) != core.identity.member:
         raise refused(f"{asset} belongs to a partner. A site can offer only its own assets.")
     table = newest_table(core, asset, PRODUCTION)

@@ -17,21 +17,21 @@ import structlog
 import trio
 
 from comity.attestation.state_machines.pooling import OfferRecord, QuestionRecord, tables_in_force, why_ended
-from comity.node.agents.runners import POOL, Runners
-from comity.node.client.pool_schemas import OfferChange, OfferForm, OwnOffer
-from comity.node.client.problems import Refused
-from comity.node.client.runner_pipe import CheckOffer, Done, MakeAnswer, Remember
+from comity.node.agents.runners import POOL, RunnerManager
+from comity.node.client.pool_schemas import OfferChangeRequest, OfferRequest, OwnOffer
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.runner_pipe import CheckOfferJob, JobResult, RecordResponseJob, SiteResponseJob
 from comity.node.core.core import CoalitionCore
-from comity.node.core.service import PULL_EVERY_S, Service
+from comity.node.core.service import PULL_EVERY_S, CoalitionService
 from comity.node.derived_state.pooled_queries import own_asset, own_versions, why_not_taken
 from comity.node.derived_state.results import VersionRecord
 from comity.node.node_dir import pool_files
 from comity.node.pooling import listings, offers, site_responses
 from comity.node.pooling.listings import failure_of
-from comity.node.pooling.site_responses import Standing
+from comity.node.pooling.site_responses import ResponseStatus
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.frames import AnswerFrame, AskAnswerFrame
-from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX, Question
+from comity.protocol.exchange.frames import SiteQueryFrame, SiteResponseFrame
+from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX, PooledQuery
 
 REPLY_S: Final = 2.0
 """After this time the asker hears that the site is working, and asks again."""
@@ -48,9 +48,9 @@ log = structlog.get_logger("comity.node")
 
 
 @dataclass(slots=True)
-class _Work:
+class _ResponseTask:
     done: trio.Event = field(default_factory=trio.Event)
-    standing: Standing = field(default_factory=lambda: Standing("declined"))
+    standing: ResponseStatus = field(default_factory=lambda: ResponseStatus("declined"))
 
 
 class Site:
@@ -60,16 +60,16 @@ class Site:
         failures: by question, why the last attempt has made no answer.
     """
 
-    def __init__(self, runners: Runners, nursery: trio.Nursery) -> None:
+    def __init__(self, runners: RunnerManager, nursery: trio.Nursery) -> None:
         self._runners, self._nursery, self.home = runners, nursery, runners.home
         self._turn = trio.Lock()
-        self._work: dict[bytes, _Work] = {}
+        self._work: dict[bytes, _ResponseTask] = {}
         self._stamps: dict[bytes, str] = {}
-        self.failures: dict[bytes, Standing] = {}
+        self.failures: dict[bytes, ResponseStatus] = {}
 
     # Offers
 
-    async def offer(self, service: Service, form: OfferForm) -> OwnOffer:
+    async def offer(self, service: CoalitionService, form: OfferRequest) -> OwnOffer:
         """Sign an offer if its table fits the terms. Raises: Refused: `offer_refused`, with all that does not fit."""
         core = service.core
         async with self._turn:
@@ -80,7 +80,7 @@ class Site:
             data = await service.call(offers.data_of, core, self.home, form, body)
             try:
                 done = await self._runners.do(
-                    POOL, CheckOffer(data, body.least_group, new_memory=is_new, new_cut=form.cut)
+                    POOL, CheckOfferJob(data, body.least_group, new_memory=is_new, new_cut=form.cut)
                 )
                 if done.code or done.misfits:
                     reasons = done.misfits or [failure_of(done)]
@@ -96,7 +96,7 @@ class Site:
         self._stamps[offer.id] = data.stamp
         return await service.call(listings.own_offer, core, self.home, offer, done)
 
-    async def change(self, service: Service, form: OfferChange) -> OwnOffer:
+    async def change(self, service: CoalitionService, form: OfferChangeRequest) -> OwnOffer:
         """Withdraw an offer, or accept the loss of its memory. Raises: Refused: `offer_refused`."""
         core = service.core
         offer = await service.call(offers.own_offer, core, form.table)
@@ -107,7 +107,7 @@ class Site:
         if form.change == "withdraw":
             await service.call(offers.withdraw, core, form.table)
             self._runners.end(POOL)
-            return await service.call(listings.own_offer, core, self.home, offer, Done())
+            return await service.call(listings.own_offer, core, self.home, offer, JobResult())
         async with self._turn:
             done = await self.check(service, offer)
             if not done.lacks_memory:
@@ -124,7 +124,7 @@ class Site:
             offer = await service.call(offers.publish, core, self.home, own_form, body)
             try:
                 done = await self._runners.do(
-                    POOL, CheckOffer(data, body.least_group, new_memory=True, new_cut=own_form.cut)
+                    POOL, CheckOfferJob(data, body.least_group, new_memory=True, new_cut=own_form.cut)
                 )
                 recalls = await service.call(site_responses.recalls, core, self.home, body.memory)
                 for recall in recalls:
@@ -136,51 +136,55 @@ class Site:
                 raise
         return await service.call(listings.own_offer, core, self.home, offer, done)
 
-    async def check(self, service: Service, offer: OfferRecord) -> Done:
+    async def check(self, service: CoalitionService, offer: OfferRecord) -> JobResult:
         """Compare the offered table, as it is now, with the terms."""
         core = service.core
         if ended := await service.call(why_ended, core.holdings, offer, core.clock.now()):
-            return Done("offer_refused", f"Offer the table again, because {ended}.")
+            return JobResult("offer_refused", f"Offer the table again, because {ended}.")
         try:
             data = await service.call(offers.data_behind, core, self.home, offer)
-            return await self._runners.do(POOL, CheckOffer(data, offer.body.least_group))
-        except Refused as refusal:
-            return Done(refusal.code, refusal.message, private=refusal.hint)
+            return await self._runners.do(POOL, CheckOfferJob(data, offer.body.least_group))
+        except RequestRefusedError as refusal:
+            return JobResult(refusal.code, refusal.message, private=refusal.hint)
 
     # Answers
 
-    async def reply(self, service: Service, member: str, request: AskAnswerFrame) -> AnswerFrame:
+    async def reply(
+        self, service: CoalitionService, member: str, request: SiteQueryFrame
+    ) -> SiteResponseFrame:
         """Reply to a member that asks for an answer. Only the asker gets it."""
         core = service.core
-        question = await service.call(lambda: core.holdings.get(request.question, Question))
+        question = await service.call(lambda: core.holdings.get(request.question, PooledQuery))
         if question is None or question.member != member:
-            return AnswerFrame("declined", "the site has no record of this query from your organization")
+            return SiteResponseFrame(
+                "declined", "the site has no record of this query from your organization"
+            )
         try:
             if request.again:
                 standing = await service.call(site_responses.standing_of, core, self.home, question)
                 is_remembered = standing.state == "left"
             else:
                 if (worked := await self._await_work(service, question, request.pooled)) is None:
-                    return AnswerFrame("working")
+                    return SiteResponseFrame("working")
                 standing, is_remembered = worked, worked.state in ("ready", "left")
             if standing.made is None or not is_remembered:
                 return standing.refusal()
             return await service.call(
                 site_responses.hand_over_answer, core, self.home, question, standing.made
             )
-        except Refused:
-            return AnswerFrame("waits")
+        except RequestRefusedError:
+            return SiteResponseFrame("waits")
 
     async def _await_work(
-        self, service: Service, question: QuestionRecord, pooled: bytes | None
-    ) -> Standing | None:
+        self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None
+    ) -> ResponseStatus | None:
         """The outcome of `_advance`; None if it takes longer. The work goes on if the asker stops waiting."""
 
-        def forget(work: _Work) -> None:
+        def forget(work: _ResponseTask) -> None:
             if self._work.get(question.id) is work:
                 del self._work[question.id]
 
-        async def run(work: _Work) -> None:
+        async def run(work: _ResponseTask) -> None:
             async def advance() -> None:
                 work.standing = await self._advance(service, question, pooled, leaves=True)
 
@@ -190,7 +194,7 @@ class Site:
             forget(work)
 
         if (work := self._work.get(question.id)) is None:
-            work = self._work[question.id] = _Work()
+            work = self._work[question.id] = _ResponseTask()
             self._nursery.start_soon(run, work)
         with trio.move_on_after(REPLY_S):
             await work.done.wait()
@@ -199,14 +203,16 @@ class Site:
         return None
 
     async def _advance(
-        self, service: Service, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
-    ) -> Standing:
+        self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
+    ) -> ResponseStatus:
         """Make the answer if a version is due. If it `leaves`, a `ready` answer is checked again, and remembered."""
         async with self._turn:
             try:
                 standing = await self._make_until_settled(service, question, pooled, leaves=leaves)
-            except (Refused, ConfigError) as exc:
-                standing = Standing("waits", ": ".join(filter(None, (str(exc), getattr(exc, "hint", "")))))
+            except (RequestRefusedError, ConfigError) as exc:
+                standing = ResponseStatus(
+                    "waits", ": ".join(filter(None, (str(exc), getattr(exc, "hint", ""))))
+                )
         before = self.failures.pop(question.id, None)
         if standing.made is None:
             self.failures[question.id] = standing
@@ -216,14 +222,14 @@ class Site:
         return standing
 
     async def _make_until_settled(
-        self, service: Service, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
-    ) -> Standing:
+        self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
+    ) -> ResponseStatus:
         core, conflicts, tries = service.core, False, 0
         while True:
             move = await service.call(
                 site_responses.next_move, core, self.home, question, pooled, conflicts=conflicts
             )
-            if isinstance(move, Standing):
+            if isinstance(move, ResponseStatus):
                 if move.made is None or move.state != "ready":
                     return move
                 if not leaves or await self._add_to_memory(service, question, move.made):
@@ -232,26 +238,30 @@ class Site:
                 continue
             if tries == TRIES_MAX:
                 standing = await service.call(site_responses.standing_of, core, self.home, question)
-                return Standing("waits", standing.reason or "the table keeps changing")
+                return ResponseStatus("waits", standing.reason or "the table keeps changing")
             if (failure := await self._make(service, question, move)) is not None:
                 return failure
             conflicts, tries = False, tries + 1
 
-    async def _make(self, service: Service, question: QuestionRecord, job: MakeAnswer) -> Standing | None:
+    async def _make(
+        self, service: CoalitionService, question: QuestionRecord, job: SiteResponseJob
+    ) -> ResponseStatus | None:
         """Have the runner make a version, and keep its file. Returns why it has not."""
         done = await self._runners.do(POOL, job)
         if done.file is None:
             if done.code == "question_refused":
-                return Standing("declined", done.message, is_public=True)
-            return Standing("declined" if done.code == "offer_refused" else "waits", failure_of(done))
+                return ResponseStatus("declined", done.message, is_public=True)
+            return ResponseStatus("declined" if done.code == "offer_refused" else "waits", failure_of(done))
         answer = await service.call(lambda: next(own_versions(service.core, question)))
-        kept = pool_files.Kept(
+        kept = pool_files.StoredStatistics(
             done.file, job.data.stamp, done.lacks_memory, done.withheld, job.data.is_governed
         )
         await trio.to_thread.run_sync(pool_files.keep_figures, self.home, answer.id, kept)
         return None
 
-    async def _add_to_memory(self, service: Service, question: QuestionRecord, answer: VersionRecord) -> bool:
+    async def _add_to_memory(
+        self, service: CoalitionService, question: QuestionRecord, answer: VersionRecord
+    ) -> bool:
         """Check an answer against the site's memory, and add it. False if a new version is needed."""
         offer = await service.call(offers.own_offer, service.core, question.body.table)
         kept = await trio.to_thread.run_sync(pool_files.figures_of, self.home, answer.id)
@@ -259,7 +269,7 @@ class Site:
             return False
         data = await service.call(offers.data_behind, service.core, self.home, offer)
         done = await self._runners.do(
-            POOL, Remember(data, answer.body.content.digest.hex(), kept.lacks_memory)
+            POOL, RecordResponseJob(data, answer.body.content.digest.hex(), kept.lacks_memory)
         )
         if done.code not in ("", "copy_outdated"):
             raise offers.refused(failure_of(done))
@@ -267,7 +277,7 @@ class Site:
 
     # In the background
 
-    async def follow(self, service: Service) -> None:
+    async def follow(self, service: CoalitionService) -> None:
         """Prepare the answers to new questions, and look at the offered data, until cancelled."""
         core, last_place, look_at = service.core, 0, trio.current_time() + LOOK_EVERY_S
         while True:
@@ -281,7 +291,7 @@ class Site:
                 last_place = places[-1]
                 await service.unharmed("this node", partial(self._prepare, service, places, retries=is_due))
 
-    async def _prepare(self, service: Service, places: list[int], *, retries: bool) -> None:
+    async def _prepare(self, service: CoalitionService, places: list[int], *, retries: bool) -> None:
         pages = _without_answer(service.core, places)
         while (page := await service.call(lambda: next(pages, None))) is not None:
             for question in page:
@@ -289,13 +299,13 @@ class Site:
                 if failure is None or (retries and failure.state == "waits"):
                     await self._advance(service, question, None, leaves=False)
 
-    async def _look_at_data(self, service: Service) -> None:
+    async def _look_at_data(self, service: CoalitionService) -> None:
         """Warn if a new version of an offered table does not fit. Delete the figures that a withdrawal has reached."""
         core = service.core
         await service.call(site_responses.delete_out_of_date, core, self.home)
         for offer in await service.call(offers.standing_offers, core):
             stamp = ""
-            with suppress(Refused, KeyError):
+            with suppress(RequestRefusedError, KeyError):
                 stamp = (await service.call(offers.data_behind, core, self.home, offer)).stamp
             if self._stamps.get(offer.id) != stamp:
                 self._stamps[offer.id] = stamp
@@ -315,7 +325,7 @@ def _without_answer(core: CoalitionCore, places: list[int]) -> Iterator[list[Que
         return
     newest_first = reversed(places)
     while some_places := list(islice(newest_first, READ_TOGETHER)):
-        page = core.holdings.get_all((row.id for row in core.store.at_places(some_places)), Question)
+        page = core.holdings.get_all((row.id for row in core.store.at_places(some_places)), PooledQuery)
         unanswered = (
             question for question in page if not core.store.heads(own_asset(core, question, ANSWERS), "")
         )

@@ -22,9 +22,9 @@ from comity.attestation.state_machines.releases import is_let_go
 from comity.node.access_checks.authorization import unmet_by
 from comity.node.access_checks.copy_status import copy_request, reason_of
 from comity.node.access_checks.request import Remedy
-from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import format_clause
-from comity.node.client.runner_pipe import MakeAnswer, Recall
+from comity.node.client.runner_pipe import RebuildHistoryJob, SiteResponseJob
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.agents import start_of_day
 from comity.node.derived_state.assets import governance_in
@@ -33,10 +33,10 @@ from comity.node.derived_state.results import VersionRecord, is_copied
 from comity.node.intents.execution.copies import releasable_to
 from comity.node.intents.execution.out_of_date_versions import last_withdrawal
 from comity.node.node_dir import pool_files
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.pooling import offers
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.exchange.frames import AnswerFrame
+from comity.protocol.exchange.frames import SiteResponseFrame
 from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX
 
 RECALLED_MAX: Final = 500
@@ -44,7 +44,7 @@ RECALLED_MAX: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class ResponseStatus:
     """The state of an answer. `reason` is for the site's people. The asker learns it only if it `is_public`."""
 
     state: Literal["unanswered", "waits", "declined", "ready", "left"]
@@ -52,40 +52,45 @@ class Standing:
     is_public: bool = False
     made: VersionRecord | None = None
 
-    def refusal(self) -> AnswerFrame:
+    def refusal(self) -> SiteResponseFrame:
         """The reply to an asker that gets no answer."""
         state: Literal["waits", "declined"] = "waits" if self.state == "waits" else "declined"
-        return AnswerFrame(state, self.reason[:255] if self.is_public else "")
+        return SiteResponseFrame(state, self.reason[:255] if self.is_public else "")
 
 
-def standing_of(core: CoalitionCore, home: Home, question: QuestionRecord) -> Standing:
+def standing_of(core: CoalitionCore, home: NodeDirectory, question: QuestionRecord) -> ResponseStatus:
     """The state of the newest version of the answer. It is `unanswered` if a new version could help."""
     answer = next(own_versions(core, question), None)
     if reason := why_not_taken(core, question):
-        return Standing("declined", reason, is_public=True, made=answer)
+        return ResponseStatus("declined", reason, is_public=True, made=answer)
     if answer is None:
-        return Standing("unanswered")
+        return ResponseStatus("unanswered")
     answered = question_behind(core.holdings, answer)
     if answered is not None and answered.id != question.id:
-        return Standing("declined", "another query has the same short ID", is_public=True)
+        return ResponseStatus("declined", "another query has the same short ID", is_public=True)
     kept = pool_files.figures_of(home, answer.id)
     unmet = list(unmet_by(copy_request(core, answer, question.member)))
     for condition in unmet:
         if condition.cause.code in ("copy_declined", "copy_not_released"):
-            return Standing("declined", reason_of(condition), made=answer)
+            return ResponseStatus("declined", reason_of(condition), made=answer)
     for condition in unmet:
         if condition.remedy is Remedy.NEW_VERSION:
-            return Standing("unanswered", reason_of(condition), made=answer)
+            return ResponseStatus("unanswered", reason_of(condition), made=answer)
     if kept is None or kept.file.digest != answer.body.content.digest:
-        return Standing("unanswered", "the response file is missing", made=answer)
+        return ResponseStatus("unanswered", "the response file is missing", made=answer)
     if unmet:
-        return Standing("waits", format_clause(reason_of(unmet[0]), unmet[0].hint), made=answer)
-    return Standing("left" if is_copied(core, answer, question.member) else "ready", made=answer)
+        return ResponseStatus("waits", format_clause(reason_of(unmet[0]), unmet[0].hint), made=answer)
+    return ResponseStatus("left" if is_copied(core, answer, question.member) else "ready", made=answer)
 
 
 def next_move(
-    core: CoalitionCore, home: Home, question: QuestionRecord, pooled: bytes | None, *, conflicts: bool
-) -> Standing | MakeAnswer:
+    core: CoalitionCore,
+    home: NodeDirectory,
+    question: QuestionRecord,
+    pooled: bytes | None,
+    *,
+    conflicts: bool,
+) -> ResponseStatus | SiteResponseJob:
     """The job for a new version of the answer if one is due, or else the state of the answer.
 
     A version is due if none can leave, it conflicts, an officer lets its figures go, or its data have changed.
@@ -119,12 +124,12 @@ def next_move(
     if standing.state == "waits":
         # This puts the answer before the officer.
         releasable_to(
-            core, answer.id, ReleaseForm(answer.id.hex(), question.member, True, bool(answer.body.seal))
+            core, answer.id, ReleaseRequest(answer.id.hex(), question.member, True, bool(answer.body.seal))
         )
     return standing
 
 
-def _over_limit(core: CoalitionCore, question: QuestionRecord, offer: OfferRecord) -> Standing | None:
+def _over_limit(core: CoalitionCore, question: QuestionRecord, offer: OfferRecord) -> ResponseStatus | None:
     """Make an asker wait who has got today's limit of answers about a table.
 
     The site counts by the time of its own records, because an asker can date a question back.
@@ -140,21 +145,21 @@ def _over_limit(core: CoalitionCore, question: QuestionRecord, offer: OfferRecor
     if sum(answer.header.at >= today for answer in answers) < limit:
         return None
     reason = f"the site's daily query limit of {limit} has been reached; try again after midnight UTC"
-    return Standing("waits", reason, is_public=True)
+    return ResponseStatus("waits", reason, is_public=True)
 
 
 def _job(
     core: CoalitionCore,
-    home: Home,
+    home: NodeDirectory,
     question: QuestionRecord,
     offer: OfferRecord,
     before: VersionRecord | None,
-) -> MakeAnswer:
+) -> SiteResponseJob:
     data, let_go = offers.data_behind(core, home, offer), False
     kept = pool_files.figures_of(home, before.id) if before is not None else None
     if before is not None and kept is not None and kept.stamp == data.stamp:
         let_go = is_let_go(core.holdings, governance_in(core), before, core.clock.now())
-    return MakeAnswer(
+    return SiteResponseJob(
         data=data,
         question=question.id.hex(),
         offer=offer.id.hex(),
@@ -169,15 +174,15 @@ def _job(
     )
 
 
-def recalls(core: CoalitionCore, home: Home, memory: bytes) -> list[Recall]:
+def recalls(core: CoalitionCore, home: NodeDirectory, memory: bytes) -> list[RebuildHistoryJob]:
     """The jobs that fill a new memory: one for each offer in force that uses it, in any coalition."""
-    jobs: list[Recall] = []
+    jobs: list[RebuildHistoryJob] = []
     for coalition in core.coalitions:
         for table in tables_in_force(coalition.holdings):
             offer = offers.own_offer(coalition, table)
             if offer is not None and offer.body.memory == memory:
                 data = offers.data_behind(coalition, home, offer)
-                jobs.append(Recall(data, _answered_sql(coalition, table), offer.body.least_group))
+                jobs.append(RebuildHistoryJob(data, _answered_sql(coalition, table), offer.body.least_group))
     return jobs
 
 
@@ -194,21 +199,21 @@ def versions_left(core: CoalitionCore, question: QuestionRecord) -> list[Version
 
 
 def hand_over_answer(
-    core: CoalitionCore, home: Home, question: QuestionRecord, answer: VersionRecord
-) -> AnswerFrame:
+    core: CoalitionCore, home: NodeDirectory, question: QuestionRecord, answer: VersionRecord
+) -> SiteResponseFrame:
     """Clear an answer for its asker now, and record the copy. The site's memory has its figures already."""
     kept = pool_files.figures_of(home, answer.id)
     if kept is None:
-        return AnswerFrame("waits")
+        return SiteResponseFrame("waits")
     leave = releasable_to(
-        core, answer.id, ReleaseForm(answer.id.hex(), question.member, True, kept.file.is_sealed)
+        core, answer.id, ReleaseRequest(answer.id.hex(), question.member, True, kept.file.is_sealed)
     )
     if not leave.allowed:
-        return AnswerFrame("waits")
-    return AnswerFrame("answered", sidecar=base64.b64decode(leave.sidecar), file=kept.file)
+        return SiteResponseFrame("waits")
+    return SiteResponseFrame("answered", sidecar=base64.b64decode(leave.sidecar), file=kept.file)
 
 
-def delete_out_of_date(core: CoalitionCore, home: Home) -> None:
+def delete_out_of_date(core: CoalitionCore, home: NodeDirectory) -> None:
     if not last_withdrawal(core):
         return
     for version, path in pool_files.files_of_figures(home).items():

@@ -15,15 +15,15 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.credentials import widened
 from comity.node.client import NotFoundError
 from comity.node.client.agent_schemas import AgentCredential
 from comity.node.client.governance_responses import RevocationEntry
 from comity.node.clock import DAY_S
 from comity.node.node_dir.keystore import author_from_key
-from comity.node.node_dir.signing_devices import KeyName
-from comity.node.signing.context import BEFORE_S, Hand, credential_body, now
+from comity.node.node_dir.signing_devices import KeyReference
+from comity.node.signing.context import BEFORE_S, SigningContext, credential_body, now
 from comity.node.signing.credentials import awaited_revocation, patterns_of, revocation_of, sequence_number
 from comity.node.signing.known_names import known_names
 from comity.protocol.bodies.governance import Credential, Suspension
@@ -37,7 +37,7 @@ USABLE: Final = ("in force", "replaced", "not yet")
 
 
 @dataclass(frozen=True, slots=True)
-class Narrowing:
+class DelegationLimits:
     """The bounds of a narrower delegation. An empty one stays as it is."""
 
     reads: Sequence[str] = ()
@@ -50,27 +50,27 @@ class Narrowing:
 
 
 @dataclass(frozen=True)
-class Owner:
+class AgentController:
     """The one who is in charge of agents: a delegator with an own key, or else the organization."""
 
-    hand: Hand
+    hand: SigningContext
     key: Path | None
-    organization_key: KeyName | None
+    organization_key: KeyReference | None
 
     @cached_property
-    def _organization(self) -> Author:
+    def _organization(self) -> SigningIdentity:
         return self.hand.organization(self.organization_key, None)
 
     @cached_property
-    def _delegator(self) -> Author | None:
+    def _delegator(self) -> SigningIdentity | None:
         if self.key is None:
             return None
         return author_from_key(self.key, self.hand.config().member, passphrase=self.hand.passphrase)
 
-    def _hand(self, row: AgentCredential) -> Hand:
+    def _hand(self, row: AgentCredential) -> SigningContext:
         return self.hand.within(bytes.fromhex(row["coalition"]))
 
-    def author_above(self, row: AgentCredential) -> Author | None:
+    def author_above(self, row: AgentCredential) -> SigningIdentity | None:
         """The author that may suspend a credential. None if the delegator's key is not above it."""
         coalition, above = bytes.fromhex(row["coalition"]), row["under"]
         if self._delegator is None:
@@ -82,7 +82,7 @@ class Owner:
             above = (link.header.authority or b"").hex()
         return None
 
-    def _author(self, row: AgentCredential) -> Author:
+    def _author(self, row: AgentCredential) -> SigningIdentity:
         author = self.author_above(row)
         if author is None:
             raise ConfigError(
@@ -106,7 +106,7 @@ class Owner:
         body = Suspension(NO_SALT, reason, min(until or row["not_after"], row["not_after"]))
         return self._author(row).write("suspension", body, now(), subject=(bytes.fromhex(row["credential"]),))
 
-    def continuing(self, rows: Sequence[AgentCredential], wish: Narrowing) -> list[SignedRecord]:
+    def continuing(self, rows: Sequence[AgentCredential], wish: DelegationLimits) -> list[SignedRecord]:
         """Sign credentials that continue some, as narrow as wished. A credential of which nothing is left is revoked.
 
         Raises:
@@ -131,7 +131,7 @@ class Owner:
             )
         return signed
 
-    def _checked_wish(self, wish: Narrowing, rows: Sequence[AgentCredential]) -> Narrowing:
+    def _checked_wish(self, wish: DelegationLimits, rows: Sequence[AgentCredential]) -> DelegationLimits:
         """The wish with whole patterns. Refuses a pattern, purpose or limit that none of the credentials allows."""
         member, domains = rows[0]["member"], self.hand.domains()
         reads = [
@@ -177,7 +177,7 @@ class Owner:
         except NotFoundError:
             return False
 
-    def _issuer(self, row: AgentCredential, body: Credential) -> tuple[Author, Credential]:
+    def _issuer(self, row: AgentCredential, body: Credential) -> tuple[SigningIdentity, Credential]:
         """The author of a credential that continues another, and the body within the time of that author."""
         coalition, hand = bytes.fromhex(row["coalition"]), self._hand(row)
         if not row["under"]:
@@ -220,7 +220,7 @@ def _intersect_patterns(wanted: Sequence[str], had: Sequence[str]) -> list[str]:
 def _narrowed(
     row: AgentCredential,
     old: Credential,
-    wish: Narrowing,
+    wish: DelegationLimits,
     domains: Iterable[str],
     may_know: Callable[[str], bool],
 ) -> Credential | None:
@@ -245,7 +245,9 @@ def _narrowed(
     )
 
 
-def acknowledged(hand: Hand, records: Sequence[SignedRecord], wait_s: int) -> Iterator[RevocationEntry]:
+def acknowledged(
+    hand: SigningContext, records: Sequence[SignedRecord], wait_s: int
+) -> Iterator[RevocationEntry]:
     """Yield who has acknowledged each suspension: as soon as all members have, or after `wait_s` seconds in all."""
     ends = time.monotonic() + wait_s
     for record in records:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, overload
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.node.client.json_values import plain
 from comity.node.messages.escaping import is_visible
@@ -123,7 +123,7 @@ def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
     return notes
 
 
-def beyond_credential(credential: Credential, words: TicketWords, member: str) -> list[str]:
+def beyond_credential(credential: Credential, words: TicketOptions, member: str) -> list[str]:
     """The points in which a ticket asks for more than its credential allows.
 
     Every voter refuses a step under such a ticket, so it is probably a mistake.
@@ -145,7 +145,7 @@ def beyond_credential(credential: Credential, words: TicketWords, member: str) -
     return problems
 
 
-def approval(holder: Author, intent: SignedRecord, *, hours: int) -> SignedRecord:
+def approval(holder: SigningIdentity, intent: SignedRecord, *, hours: int) -> SignedRecord:
     """Sign an approval of an intent, bound to the body that was shown.
 
     Raises:
@@ -176,7 +176,7 @@ def require_reason(reason: str) -> None:
         )
 
 
-def declining(holder: Author, intent: SignedRecord, reason: str) -> SignedRecord:
+def declining(holder: SigningIdentity, intent: SignedRecord, reason: str) -> SignedRecord:
     """Sign that somebody who was asked for an approval declines it. The record is bound to the body that was shown.
 
     Raises:
@@ -192,7 +192,7 @@ def declining(holder: Author, intent: SignedRecord, reason: str) -> SignedRecord
     )
 
 
-def withdrawal(holder: Author, *records: str) -> SignedRecord:
+def withdrawal(holder: SigningIdentity, *records: str) -> SignedRecord:
     """Sign that the author of some approvals or declines, given by their ids, takes them back.
 
     Decisions that were made with an approval stand. It counts for no further decision.
@@ -206,7 +206,7 @@ TICKET_MINUTES: Final = 10_080
 
 
 @dataclass(frozen=True, slots=True)
-class TicketWords:
+class TicketOptions:
     """The contents of a launch ticket to be signed. Asset patterns may omit your organization's domain.
 
     `domains` lists the domains under which members write assets, if you know them.
@@ -221,7 +221,7 @@ class TicketWords:
     domains: Collection[str] = ()
 
 
-def launch_ticket(holder: Author, words: TicketWords) -> SignedRecord:
+def launch_ticket(holder: SigningIdentity, words: TicketOptions) -> SignedRecord:
     """Sign a launch ticket as the holder of a credential.
 
     Raises:
@@ -245,3 +245,7 @@ def launch_ticket(holder: Author, words: TicketWords) -> SignedRecord:
     except msgspec.ValidationError as exc:
         raise ConfigError(f"Invalid launch ticket: {misfit(exc, raw)}") from exc
     return holder.write("launch_ticket", body, at)
+
+
+# Aliases for the names in earlier releases.
+TicketWords = TicketOptions

@@ -17,13 +17,21 @@ from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.node.client import SourcesForm
-from comity.node.client.code_schemas import CodeForm, CodeLook
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.node.client import SourceManifest
+from comity.node.client.code_schemas import AssetCodeDetails, CodeRequest
 from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.clock import DAY_S
 from comity.node.signing.approvals_and_tickets import shown_intent, withdrawal
-from comity.node.signing.context import Hand, body_of, credential_body, is_id, is_prefix, now, whole_subject
+from comity.node.signing.context import (
+    SigningContext,
+    body_of,
+    credential_body,
+    is_id,
+    is_prefix,
+    now,
+    whole_subject,
+)
 from comity.node.signing.counterparts import credentials_for_run, hands_of, holder_under
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Parameter
@@ -35,7 +43,7 @@ from comity.protocol.decision_inputs.code_reviews import (
     parameters_of,
     sql_source,
 )
-from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, Statement
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, SqlStatement
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import SUBJECTS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
@@ -94,17 +102,17 @@ class AssetSource:
     pattern: str
     digest: bytes
     lists: list[dict[str, str]]
-    look: CodeLook
+    look: AssetCodeDetails
     asked: IntentDetails | None = None
     coalition: str = ""
 
 
 @dataclass(slots=True)
-class Plan:
+class SigningPlan:
     """The code to sign in each coalition, with its home and its signer."""
 
-    parts: list[tuple[Hand, Author, list[AssetSource]]] = field(
-        default_factory=list[tuple[Hand, Author, list[AssetSource]]]
+    parts: list[tuple[SigningContext, SigningIdentity, list[AssetSource]]] = field(
+        default_factory=list[tuple[SigningContext, SigningIdentity, list[AssetSource]]]
     )
     notes: list[str] = field(default_factory=list[str])
 
@@ -134,7 +142,7 @@ def forge_parameters(authors: Sequence[str], reviewers: Sequence[str], revision:
     return {"revision": revision, "forge_authors": len(wrote), "forge_reviewers": len(read - wrote)}
 
 
-def _has_home(hand: Hand) -> bool:
+def _has_home(hand: SigningContext) -> bool:
     return hand.is_named or hand.home.config.exists()
 
 
@@ -142,7 +150,7 @@ def _is_sql(intent: IntentDetails) -> bool:
     return bool(intent["body"]["run"]["orchestrator"] == ORCHESTRATOR)
 
 
-def _intent_named(hand: Hand, chosen: CodeSelection) -> tuple[Hand, IntentDetails] | None:
+def _intent_named(hand: SigningContext, chosen: CodeSelection) -> tuple[SigningContext, IntentDetails] | None:
     """The intent that the only name stands for, with the home for its coalition. `decade` may also be an asset."""
     names = chosen.names
     if len(names) == 1 and _has_home(hand) and (is_id(names[0]) or is_prefix(names[0])):
@@ -161,14 +169,14 @@ def _statement_in(file: Path) -> Any:
     """Raises: ConfigError: the file does not have an agent's SQL with its salt."""
     try:
         fields = msgspec.json.decode(file.read_bytes())["statement"]
-        statement = msgspec.convert({**fields, "salt": bytes.fromhex(fields["salt"])}, Statement)
+        statement = msgspec.convert({**fields, "salt": bytes.fromhex(fields["salt"])}, SqlStatement)
     except (OSError, ValueError, LookupError, TypeError) as exc:
         cure = "The requesting organization can generate this file with `comity intent show INTENT --json`."
         raise ConfigError(f"{file} can't be read or doesn't contain a SQL statement. {cure}") from exc
     return {"salt": statement.salt.hex(), "text": statement.text}
 
 
-def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSource]:
+def _in_checkout(hand: SigningContext, chosen: CodeSelection, member: str) -> list[AssetSource]:
     """The sources that a checkout has for each name.
 
     Raises:
@@ -204,7 +212,7 @@ def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSo
                     "files": list(source.files),
                 }
                 held_for = pattern if len(paths) <= PATTERNS_MAX else f"{writer}/**"
-                pieces.append(AssetSource(held_for, digest, source.lists, cast("CodeLook", look)))
+                pieces.append(AssetSource(held_for, digest, source.lists, cast("AssetCodeDetails", look)))
     return pieces
 
 
@@ -224,7 +232,7 @@ def _of_command(chosen: CodeSelection) -> CheckoutSource:
 
 
 def _with_answers(
-    hand: Hand, pieces: Sequence[AssetSource], form: CodeForm, *, keep: bool = False
+    hand: SigningContext, pieces: Sequence[AssetSource], form: CodeRequest, *, keep: bool = False
 ) -> list[AssetSource]:
     """The pieces of a checkout with the node's answers, in portions that leave the node time for other work."""
     client = hand.operator() if keep else hand.reader()
@@ -239,7 +247,7 @@ def _with_answers(
             ]
             for number, piece in enumerate(portion)
         }
-        looks = client.code(replace(form, sources=SourcesForm(list(lists.values()), assets)), keep=keep)
+        looks = client.code(replace(form, sources=SourceManifest(list(lists.values()), assets)), keep=keep)
         for piece, look in zip(portion, looks, strict=True):
             answered.append(replace(piece, look=look, coalition=coalition))
     # A checkout may have several candidates for an asset. A waiting request says which of them runs.
@@ -251,33 +259,33 @@ def _portions(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
     return (items[first : first + SUBJECTS_MAX] for first in range(0, len(items), SUBJECTS_MAX))
 
 
-def _of_intent(hand: Hand, asked: IntentDetails, form: CodeForm) -> list[AssetSource]:
+def _of_intent(hand: SigningContext, asked: IntentDetails, form: CodeRequest) -> list[AssetSource]:
     """The code that an intent names. Only an agent's SQL, as it is shown, gives a digest to sign."""
     sql = asked.get("statement")
-    digest = sql_source(Statement(bytes.fromhex(sql["salt"]), sql["text"])) if sql else b""
+    digest = sql_source(SqlStatement(bytes.fromhex(sql["salt"]), sql["text"])) if sql else b""
     looks = hand.reader().code(replace(form, intent=asked["intent"]))
     # An agent's table takes two requests, for its extracts and for itself. One review covers both.
     pattern = f"{asked['member']}/**"
     return [AssetSource(pattern, digest, [], look, asked if _is_sql(asked) else None) for look in looks]
 
 
-def _hands(hand: Hand) -> list[Hand]:
+def _hands(hand: SigningContext) -> list[SigningContext]:
     return [hand] if hand.asks or hand.home.undecided is None else hands_of(hand)
 
 
-def pieces_shown(hand: Hand, chosen: CodeSelection) -> list[AssetSource]:
+def pieces_shown(hand: SigningContext, chosen: CodeSelection) -> list[AssetSource]:
     """The code that some names stand for, in each coalition that decides on it."""
     if (named := _intent_named(hand, chosen)) is not None:
-        return _of_intent(*named, CodeForm())
+        return _of_intent(*named, CodeRequest())
     pieces = _in_checkout(hand, chosen, hand.config().member if _has_home(hand) else _ANYBODY)
     with suppress(NodeUnreachableError):
         if _has_home(hand):
-            known = [_with_answers(within, pieces, CodeForm()) for within in _hands(hand)]
+            known = [_with_answers(within, pieces, CodeRequest()) for within in _hands(hand)]
             return [piece for part in known for piece in part if piece.look["is_decided_here"]] or known[0]
     return pieces
 
 
-def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Plan:
+def plan_of(hand: SigningContext, chosen: CodeSelection, signing: StatementOptions) -> SigningPlan:
     """The code to sign. With `--out` and without a node directory, nothing but the credential is checked.
 
     Raises:
@@ -288,7 +296,7 @@ def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Pla
         [hand.credential(signing.credential)] if is_offline else credentials_for_run(hand, signing.credential)
     )
     _require_kind(held[0], signing)
-    holder, plan = hand.holder(signing.key, held[0]), Plan()
+    holder, plan = hand.holder(signing.key, held[0]), SigningPlan()
     named, hands = _intent_named(hand, chosen), _hands(hand)
     asked = named[1] if named is not None and _is_sql(named[1]) else None
     if named is not None and asked is not None:
@@ -299,11 +307,11 @@ def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Pla
             chosen = replace(chosen, names=list(map(assets_as_written, assets)))
         pieces = _in_checkout(hand, chosen, holder.member)
     if is_offline:
-        return Plan([(hand, holder, pieces)])
+        return SigningPlan([(hand, holder, pieces)])
     refused: list[str] = []
     for coalition_hand in hands:
         own = next((c for c in held if c.header.coalition == coalition_hand.coalition_id()), None)
-        form = CodeForm(credential=own.id.hex() if own is not None else "", claim=signing.claim)
+        form = CodeRequest(credential=own.id.hex() if own is not None else "", claim=signing.claim)
         sources = (
             _of_intent(coalition_hand, asked, form)
             if asked is not None
@@ -370,7 +378,7 @@ def _authors(piece: AssetSource, signing: StatementOptions) -> frozenset[str]:
     return frozenset(signed.union(named) if signing.claim == REVIEWED else ())
 
 
-def sign(plan: Plan, signing: StatementOptions) -> tuple[list[dict[str, Any]], list[str]]:
+def sign(plan: SigningPlan, signing: StatementOptions) -> tuple[list[dict[str, Any]], list[str]]:
     """Sign and deliver the statements of a plan. Returns what was done, and the reasons why it does not help.
 
     Raises:
@@ -396,7 +404,9 @@ def sign(plan: Plan, signing: StatementOptions) -> tuple[list[dict[str, Any]], l
     problems: list[str] = []
     records = {row["record"] for row in done}
     for hand, _, pieces in plan.parts:
-        for piece in _with_answers(hand, [piece for piece in pieces if piece.lists], CodeForm(), keep=True):
+        for piece in _with_answers(
+            hand, [piece for piece in pieces if piece.lists], CodeRequest(), keep=True
+        ):
             problems += [
                 row["why"] for row in piece.look["statements"] if row["record"] in records and row["why"]
             ]
@@ -404,7 +414,7 @@ def sign(plan: Plan, signing: StatementOptions) -> tuple[list[dict[str, Any]], l
 
 
 def _records(
-    holder: Author, pieces: Sequence[AssetSource], signing: StatementOptions, at: int
+    holder: SigningIdentity, pieces: Sequence[AssetSource], signing: StatementOptions, at: int
 ) -> Iterator[SignedRecord]:
     """A record for each pattern and each set of authors, because a review names only the authors of its code."""
     groups: dict[tuple[str, frozenset[str]], set[bytes]] = {}
@@ -424,7 +434,7 @@ def _records(
 
 
 def take_back(
-    hand: Hand, named: str, key: Path, credential: str, out: Path | None
+    hand: SigningContext, named: str, key: Path, credential: str, out: Path | None
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Withdraw a statement and those that were signed with it. Also returns the key's other statements on that code.
 
@@ -441,7 +451,7 @@ def take_back(
             command="comity code list",
         )
     digests, left = {digest.hex() for digest in header.subject}, list[str]()
-    signed: list[tuple[Hand, SignedRecord, Sequence[str]]] = []
+    signed: list[tuple[SigningContext, SignedRecord, Sequence[str]]] = []
     for coalition_hand in _hands(hand):
         rows = coalition_hand.reader().code_statements()
         mine = [row for row in rows if (row["key"], row["claim"]) == (header.key.hex(), body.claim)]

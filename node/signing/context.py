@@ -18,26 +18,26 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from comity.node.clock import SystemClock
 from comity.node.node_dir.config import Config, read_config
-from comity.node.node_dir.node_directory import HOME_VARIABLE, ORGANIZATION_KEY, Home, find_home
+from comity.node.node_dir.node_directory import HOME_VARIABLE, ORGANIZATION_KEY, NodeDirectory, find_home
 from comity.node.node_dir.private_files import PUBLIC, read_file, write_file
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.serialization import name_escaping
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, SpiffeId, has_form, member_of
 from comity.protocol.serialization.name_escaping import with_article
 
 if TYPE_CHECKING:
-    from comity.attestation.authority.authoring import Author
+    from comity.attestation.authority.authoring import SigningIdentity
     from comity.node.client import NodeClient
     from comity.node.client.node_client import Role
     from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.node_dir.keystore import Passphrase
-    from comity.node.node_dir.signing_devices import Device, KeyName
+    from comity.node.node_dir.keystore import PassphraseCallback
+    from comity.node.node_dir.signing_devices import KeyReference, SigningDevice
     from comity.protocol.bodies.governance import Credential
     from comity.protocol.serialization.envelope import SignedRecord
 
-F = TypeVar("F", bound=Form)
+F = TypeVar("F", bound=CanonicalStruct)
 
 PASSPHRASE_FILE_BYTES_MAX: Final = 4_096
 BEFORE_S: Final = 300
@@ -62,7 +62,7 @@ def whole_pattern(member: str, text: str) -> str:
     return name_escaping.whole_pattern(text, member=member)
 
 
-def passphrase_from(file: Path | None) -> Passphrase:
+def passphrase_from(file: Path | None) -> PassphraseCallback:
     """Return a function that gets the passphrase of an encrypted key, from a file or from the terminal."""
 
     def ask(key: Path) -> bytes:
@@ -85,7 +85,7 @@ def passphrase_from(file: Path | None) -> Passphrase:
 
 
 @dataclass(frozen=True, slots=True)
-class Hand:
+class SigningContext:
     """A signing context: the node directory that a command or program uses to sign records.
 
     Attributes:
@@ -95,15 +95,17 @@ class Hand:
             per command.
     """
 
-    home: Home
-    passphrase: Passphrase
+    home: NodeDirectory
+    passphrase: PassphraseCallback
     is_named: bool = True
     asks: str = ""
     resumes: bool = False
-    places: dict[object, Path | Device] = field(default_factory=dict[object, Any], compare=False)
+    places: dict[object, Path | SigningDevice] = field(default_factory=dict[object, Any], compare=False)
 
     @classmethod
-    def of(cls, home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
+    def of(
+        cls, home: Path | None, passphrase_file: Path | None = None, coalition: str = ""
+    ) -> SigningContext:
         """Open a node directory. If `home` is None, use the same directory as the CLI, such as `COMITY_HOME`.
 
         Raises:
@@ -117,7 +119,7 @@ class Hand:
             place, asks = chosen_coalition(place, coalition)
         return cls(place, passphrase_from(passphrase_file), is_named, asks)
 
-    def within(self, coalition: bytes | None) -> Hand:
+    def within(self, coalition: bytes | None) -> SigningContext:
         """The same home, for the coalition that a file or a record belongs to. It may not have joined that yet."""
         from comity.node.coalition.memberships import place_of
 
@@ -125,7 +127,7 @@ class Hand:
             return self
         return replace(self, home=place_of(self.home, coalition), asks=coalition.hex())
 
-    def holding(self, named: str) -> Hand:
+    def holding(self, named: str) -> SigningContext:
         """The same home, for the coalition of a record that is named by its file or its id."""
         is_open = self.home.undecided is not None and not self.asks
         return self.within(self.record(named).header.coalition) if named and is_open else self
@@ -186,21 +188,21 @@ class Hand:
         is_shared = self.home.has_several and len(self.coalition().in_force) > 1
         return reach_of(self.home).domains if is_shared else self.domains()
 
-    def organization(self, key: KeyName | None, coalition: bytes | None) -> Author:
+    def organization(self, key: KeyReference | None, coalition: bytes | None) -> SigningIdentity:
         """Return the author that signs for the organization with its own key.
 
         Raises:
             ConfigError: the key is not here.
         """
-        from comity.attestation.authority.authoring import Author
+        from comity.attestation.authority.authoring import SigningIdentity
         from comity.node.node_dir.keystore import author_from_key
         from comity.node.node_dir.remembered_devices import salt_secret
-        from comity.node.node_dir.signing_devices import Device
+        from comity.node.node_dir.signing_devices import SigningDevice
 
         self.require_made()
         path = self._usual_key(coalition) if key is None else self.place(key)
-        if isinstance(path, Device):
-            return Author(self.config().member, path, salt_secret(self.home), coalition=coalition)
+        if isinstance(path, SigningDevice):
+            return SigningIdentity(self.config().member, path, salt_secret(self.home), coalition=coalition)
         if not path.exists():
             raise ConfigError(
                 f"The organization key was not found at {path}. Use --organization-key to specify the key"
@@ -208,7 +210,7 @@ class Hand:
             )
         return author_from_key(path, self.config().member, coalition=coalition, passphrase=self.passphrase)
 
-    def place(self, key: KeyName) -> Path | Device:
+    def place(self, key: KeyReference) -> Path | SigningDevice:
         """The file or the device that a name means."""
         from comity.node.node_dir.signing_devices import key_place
 
@@ -216,7 +218,7 @@ class Hand:
             self.places[key] = key_place(key)
         return self.places[key]
 
-    def _usual_key(self, coalition: bytes | None) -> Path | Device:
+    def _usual_key(self, coalition: bytes | None) -> Path | SigningDevice:
         """The key in the home, or a remembered one. The keys in force decide, and first the one on the card."""
         from comity.node.coalition.cards import read_card
         from comity.node.coalition.coalition_file import read_coalition
@@ -240,7 +242,7 @@ class Hand:
                 break
         return path
 
-    def holder(self, key: Path, credential: SignedRecord) -> Author:
+    def holder(self, key: Path, credential: SignedRecord) -> SigningIdentity:
         """Return an `Author` that signs records as the credential's holder, using the holder's private key.
 
         Raises:
@@ -457,7 +459,7 @@ def body_of(record: SignedRecord, form: type[F], wanted: str) -> F:
 
     name = f"Record {record.id.hex()[:16]}"
     try:
-        body: Form = decode_body(record)
+        body: CanonicalStruct = decode_body(record)
     except DecodeError as exc:
         raise ConfigError(f"{name} is not {wanted}: {exc}") from exc
     if not isinstance(body, form):
@@ -495,3 +497,7 @@ def whole_subject(member: str, text: str) -> str:
             " subjects."
         )
     return whole
+
+
+# Aliases for the names in earlier releases.
+Hand = SigningContext

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.node.coalition.memberships import coalition_problems, taken_part_in
-from comity.node.signing.context import Hand, credential_body, now
+from comity.node.signing.context import SigningContext, credential_body, now
 from comity.node.store.snapshot import records_of_kind
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import ConfigError
@@ -18,14 +18,14 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def hands_of(hand: Hand) -> list[Hand]:
+def hands_of(hand: SigningContext) -> list[SigningContext]:
     """The home once for each coalition that the organization takes part in."""
     if not hand.home.has_several:
         return [hand]
     return [hand.within(membership.file.coalition) for membership in taken_part_in(hand.home)]
 
 
-def known_records(hand: Hand, kind: str, member: str) -> list[SignedRecord]:
+def known_records(hand: SigningContext, kind: str, member: str) -> list[SignedRecord]:
     """A member's records of one kind, from the coalition's file and from its store. Those of the store are unverified.
 
     The node takes the records of the file into its store at its next start.
@@ -37,7 +37,7 @@ def known_records(hand: Hand, kind: str, member: str) -> list[SignedRecord]:
     return list(known.values())
 
 
-def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
+def counterparts(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
     """The records in other coalitions for the same holder, key and realms that have neither ended nor been revoked."""
     if not hand.home.has_several:
         return []
@@ -53,7 +53,7 @@ def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
     return sorted(records, key=lambda credential: (credential.header.at, credential.header.number))
 
 
-def renewals(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
+def renewals(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
     """The credentials in force that `comity renew` has linked to one, with the same key and terms.
 
     A renewal names the earlier credential in its header's subject. `previous` alone is no link: a program may issue a
@@ -91,7 +91,7 @@ def _is_unexpired(record: SignedRecord) -> bool:
     return bool(now() < body.not_after)
 
 
-def credentials_for_run(hand: Hand, named: str) -> list[SignedRecord]:
+def credentials_for_run(hand: SigningContext, named: str) -> list[SignedRecord]:
     """A credential for each coalition that may decide on a run: those that are named, and the newest counterparts.
 
     Args:
@@ -102,7 +102,7 @@ def credentials_for_run(hand: Hand, named: str) -> list[SignedRecord]:
     return [chosen[0], *(record for record in by_coalition.values() if record is not chosen[0])]
 
 
-def holder_under(holder: Author, credential: SignedRecord) -> Author:
+def holder_under(holder: SigningIdentity, credential: SignedRecord) -> SigningIdentity:
     """The holder of a key, under its credential in another coalition.
 
     Raises:
@@ -116,7 +116,7 @@ def holder_under(holder: Author, credential: SignedRecord) -> Author:
     return replace(holder, authority=credential.id, coalition=credential.header.coalition)
 
 
-def revoked_by(hand: Hand, member: str) -> set[bytes]:
+def revoked_by(hand: SigningContext, member: str) -> set[bytes]:
     """The ids of the records that a member has revoked."""
     revocations = known_records(hand, "revocation", member)
     return {subject for record in revocations for subject in record.header.subject}

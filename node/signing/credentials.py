@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.credentials import widened
 from comity.attestation.authority.signing import key_id
 from comity.node.client import NodeError
@@ -25,8 +25,8 @@ from comity.node.coalition.epoch_signing import certificate_for
 from comity.node.messages.validation_errors import misfit
 from comity.node.node_dir.keystore import companion, load_holder_key
 from comity.node.node_dir.node_directory import NODE_KEY
-from comity.node.node_dir.signing_devices import KeyName
-from comity.node.signing.context import BEFORE_S, Hand, credential_body, now, whole_subject
+from comity.node.node_dir.signing_devices import KeyReference
+from comity.node.signing.context import BEFORE_S, SigningContext, credential_body, now, whole_subject
 from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey, Revocation
 from comity.protocol.decision_inputs.extracts import extract_of
 from comity.protocol.errors import ConfigError
@@ -83,12 +83,12 @@ def sequence_number() -> int:
 
 
 def sign_credential(
-    hand: Hand,
+    hand: SigningContext,
     wish: CredentialOptions,
     *,
     under: str = "",
     key: Path | None = None,
-    organization_key: KeyName | None = None,
+    organization_key: KeyReference | None = None,
 ) -> tuple[SignedRecord, Credential]:
     """Sign a credential.
 
@@ -129,12 +129,12 @@ def sign_credential(
     return record, body
 
 
-def _certificate_end(hand: Hand, key: PublicKey) -> int:
+def _certificate_end(hand: SigningContext, key: PublicKey) -> int:
     record = certificate_for(hand.coalition().records, hand.config().node, key, now())
     return decode_body(record, NodeCertificate).not_after if record is not None else 0
 
 
-def _require_issuing_key(hand: Hand, above: SignedRecord) -> None:
+def _require_issuing_key(hand: SigningContext, above: SignedRecord) -> None:
     """Raises: ConfigError: the organization has dropped the key that issued the delegator's credential."""
     held = hand.coalition() if hand.home.coalition.exists() else None
     if held is None or held.coalition != above.header.coalition or above.header.authority is not None:
@@ -213,7 +213,7 @@ def _body(
         ) from exc
 
 
-def _subject_key(hand: Hand, wish: CredentialOptions) -> PublicKey:
+def _subject_key(hand: SigningContext, wish: CredentialOptions) -> PublicKey:
     if wish.node_key == (wish.public is not None):
         raise ConfigError("Specify exactly one of --public FILE (the subject's public key) or --node-key.")
     if wish.public is not None:
@@ -225,7 +225,7 @@ def _subject_key(hand: Hand, wish: CredentialOptions) -> PublicKey:
     return load_holder_key(companion(hand.home.key(NODE_KEY)))
 
 
-def _previous(hand: Hand, wish: CredentialOptions) -> bytes:
+def _previous(hand: SigningContext, wish: CredentialOptions) -> bytes:
     earlier = hand.credential(wish.previous)
     subject, wanted = credential_body(earlier).subject, whole_subject(earlier.header.member, wish.subject)
     if subject != wanted:
@@ -233,7 +233,7 @@ def _previous(hand: Hand, wish: CredentialOptions) -> bytes:
     return earlier.id
 
 
-def wider_than_before(hand: Hand, previous: str, body: Credential) -> list[str]:
+def wider_than_before(hand: SigningContext, previous: str, body: Credential) -> list[str]:
     """Warn if a credential allows more than the one that it continues, because an option was left out."""
     if not previous:
         return []
@@ -294,7 +294,7 @@ class StateBeforeRevocation:
     others: tuple[str, ...] = ()
 
 
-def standing_before(hand: Hand, named: str) -> StateBeforeRevocation:
+def standing_before(hand: SigningContext, named: str) -> StateBeforeRevocation:
     """The state of a credential that is to be revoked.
 
     If no node answers, the state is unknown. That does not prevent the revocation.
@@ -322,7 +322,7 @@ def standing_before(hand: Hand, named: str) -> StateBeforeRevocation:
 
 
 def awaited_revocation(
-    hand: Hand, revocation: SignedRecord, wait_s: float, *, by_all: bool = False
+    hand: SigningContext, revocation: SignedRecord, wait_s: float, *, by_all: bool = False
 ) -> RevocationEntry:
     """The members that have acknowledged a revocation or suspension, once a quorum or all have, or after `wait_s`.
 
@@ -341,13 +341,13 @@ def awaited_revocation(
 
 
 def sign_revocation(
-    hand: Hand,
+    hand: SigningContext,
     named: str,
     reason: str,
     *,
     under: str = "",
     key: Path | None = None,
-    organization_key: KeyName | None = None,
+    organization_key: KeyReference | None = None,
     kinds: tuple[str, ...] = ("credential", "node_certificate"),
 ) -> SignedRecord:
     """Sign the revocation of a record: by default of a credential or of a node's certificate.
@@ -375,7 +375,7 @@ def sign_revocation(
     return revocation_of(author, target, reason)
 
 
-def revocation_of(author: Author, target: SignedRecord, reason: str, since: int = 0) -> SignedRecord:
+def revocation_of(author: SigningIdentity, target: SignedRecord, reason: str, since: int = 0) -> SignedRecord:
     """Sign the revocation of a record.
 
     Args:

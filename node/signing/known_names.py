@@ -18,7 +18,7 @@ from comity.node.client import NodeError
 from comity.node.client.problems import first_of
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.signing.context import Hand
+from comity.node.signing.context import SigningContext
 from comity.node.signing.counterparts import hands_of
 from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError
@@ -102,7 +102,7 @@ def _unknown_name_warnings(what: str, where: str, names: Iterable[str], known: I
     return warnings
 
 
-def known_names(hand: Hand) -> KnownNames | None:
+def known_names(hand: SigningContext) -> KnownNames | None:
     """The names in force, from the local node or, if it does not answer, from the home's coalition file.
 
     None if neither of them has the names. Then there are no warnings.
@@ -114,7 +114,7 @@ def known_names(hand: Hand) -> KnownNames | None:
     return None
 
 
-def wanted_purpose_warnings(hand: Hand, purpose: str) -> list[str]:
+def wanted_purpose_warnings(hand: SigningContext, purpose: str) -> list[str]:
     """Warn about the purpose of requested work if no policy and no credential in force names it.
 
     If none of them names any purpose, rules do not look at purposes, and there is no warning.
@@ -136,7 +136,7 @@ def wanted_purpose_warnings(hand: Hand, purpose: str) -> list[str]:
     ]
 
 
-def unknown_person(hand: Hand, person: str) -> list[str]:
+def unknown_person(hand: SigningContext, person: str) -> list[str]:
     """Warn if no credential that the local node holds is of this person or agent: the SPIFFE id, or its end."""
     subjects = {row["subject"] for row in hand.reader().credentials()} if person else set[str]()
     if not person or any(subject == person or subject.endswith(f"/{person}") for subject in subjects):
@@ -189,7 +189,7 @@ def known_members(home: Path | None, cards: Iterable[Path], coalition: str = "")
         ConfigError: a card cannot be read, or `home` is not the home of a node.
     """
     members = {card.member: card.entry().member() for card in map(read_card, cards)}
-    hand = Hand.of(home, None, coalition)
+    hand = SigningContext.of(home, None, coalition)
     if home is not None:
         hand.require_made()
     if hand.home.undecided:

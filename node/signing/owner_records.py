@@ -8,7 +8,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
@@ -18,7 +18,7 @@ from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.coalition.epoch_view import policies_of, taxonomy_of
 from comity.node.coalition.governance_files import read_rules
 from comity.node.coalition.policy_editions import require_known_rules
-from comity.node.signing.context import BEFORE_S, Hand, now
+from comity.node.signing.context import BEFORE_S, SigningContext, now
 from comity.node.signing.credentials import sequence_number
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import (
@@ -38,7 +38,7 @@ STANDING_DAYS_MAX: Final = 3_650
 
 
 def transition_record(
-    author: Author,
+    author: SigningIdentity,
     kind: Literal["release", "trust", "cross"],
     asset: str,
     *,
@@ -66,7 +66,7 @@ def transition_record(
     return author.write("transition", body, at)
 
 
-def owner_policy_record(author: Author, consents: Sequence[str], rules: Path | None) -> SignedRecord:
+def owner_policy_record(author: SigningIdentity, consents: Sequence[str], rules: Path | None) -> SignedRecord:
     """Sign the consents and rules of an owner. The record's number is larger than that of any earlier one.
 
     Raises:
@@ -96,7 +96,7 @@ def owner_policy_record(author: Author, consents: Sequence[str], rules: Path | N
     return author.write("owner_policy", body, now(), name=OWNER_POLICY_NAME, number=sequence_number())
 
 
-def owner_rules_warnings(hand: Hand, rules: Path | None) -> list[str]:
+def owner_rules_warnings(hand: SigningContext, rules: Path | None) -> list[str]:
     """Warnings about an owner's rules, checked against the taxonomy, policies and members in force.
 
     Raises:

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client import NodeError
-from comity.node.client.step_schemas import WithdrawalForm
-from comity.node.node_dir.signing_devices import KeyName
+from comity.node.client.step_schemas import WithdrawalRequest
+from comity.node.node_dir.signing_devices import KeyReference
 from comity.node.node_dir.worker_tokens import list_tokens, revoke
-from comity.node.signing.context import Hand
+from comity.node.signing.context import SigningContext
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import sign_revocation
 from comity.protocol.decision_inputs.execution_modes import APART
@@ -57,7 +57,7 @@ class PassedPreview:
     code: str
 
 
-def passed_preview(hand: Hand, realm: str) -> PassedPreview:
+def passed_preview(hand: SigningContext, realm: str) -> PassedPreview:
     """The versions that the newest code of a preview has made.
 
     Raises:
@@ -143,7 +143,7 @@ class PreviewContents:
         return len(sizes), sum(sizes)
 
 
-def preview_contents(hand: Hand, realm: str, folders: Sequence[Path]) -> PreviewContents:
+def preview_contents(hand: SigningContext, realm: str, folders: Sequence[Path]) -> PreviewContents:
     """Find what there is of a preview. Nothing is changed.
 
     Args:
@@ -194,7 +194,7 @@ def _folder_of(folder: Path, realm: str) -> Path:
     return path
 
 
-def end(hand: Hand, left: PreviewContents, organization_key: KeyName | None) -> None:
+def end(hand: SigningContext, left: PreviewContents, organization_key: KeyReference | None) -> None:
     """Revoke the rights of a preview in all coalitions, withdraw its undecided intents, and then delete its data.
 
     Raises:
@@ -216,7 +216,7 @@ def end(hand: Hand, left: PreviewContents, organization_key: KeyName | None) -> 
         revoke(hand.home, worker)
     for intent in left.intents:
         try:
-            hand.operator().within("").withdraw_intent(WithdrawalForm(intent))
+            hand.operator().within("").withdraw_intent(WithdrawalRequest(intent))
         except NodeError as exc:
             # It was decided in the meantime, or withdrawn with its run.
             if exc.code not in ("intent_decided", "not_found"):

@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.clock import DAY_S
 from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.node_dir.private_files import read_file
-from comity.node.signing.context import BEFORE_S, Hand, now
+from comity.node.signing.context import BEFORE_S, SigningContext, now
 from comity.node.signing.credentials import sequence_number
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
 from comity.protocol.decision_inputs.editions import engine_for
@@ -25,7 +25,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import Digest
 
 
-def publisher_warnings(hand: Hand, member: str, kind: str | None = None) -> list[str]:
+def publisher_warnings(hand: SigningContext, member: str, kind: str | None = None) -> list[str]:
     """Warn if the coalition does not list a member as a publisher, and of what platforms of a kind do not cover.
 
     Raises:
@@ -46,14 +46,14 @@ def publisher_warnings(hand: Hand, member: str, kind: str | None = None) -> list
 
 
 def reference_record(
-    author: Author,
+    author: SigningIdentity,
     distributions: Sequence[str],
     code: Sequence[str],
     *,
     days: int,
     seen: Sequence[str] = (),
     locks: Sequence[str] = (),
-    machines: Machines | None = None,
+    machines: MachineOptions | None = None,
 ) -> SignedRecord:
     """Sign the measurements that a publisher recognises.
 
@@ -83,7 +83,7 @@ def reference_record(
 
 
 @dataclass(frozen=True, slots=True)
-class Machines:
+class MachineOptions:
     """The options of a command that say which machines a publisher recognises."""
 
     kind: Hardware
@@ -123,7 +123,7 @@ def _roots_in(path: Path) -> list[bytes]:
     return list(roots)
 
 
-def endorsement_record(author: Author, kind: Hardware, path: Path, days: int) -> SignedRecord:
+def endorsement_record(author: SigningIdentity, kind: Hardware, path: Path, days: int) -> SignedRecord:
     """Sign a maker's file, so that every member holds it.
 
     Raises:
@@ -156,7 +156,7 @@ def _digests(texts: Sequence[str]) -> tuple[bytes, ...]:
         raise ConfigError("Each measurement must be a digest of 64 hex digits.") from exc
 
 
-def measured_for(hand: Hand, intent: str) -> dict[str, Any]:
+def measured_for(hand: SigningContext, intent: str) -> dict[str, Any]:
     """The evidence of an intent, as the node shows it.
 
     Raises:

@@ -10,15 +10,15 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client import StepForm
-from comity.node.client.step_schemas import InputForm, OutputForm
+from comity.node.client import StepRequest
+from comity.node.client.step_schemas import InputSpec, OutputSpec
 from comity.node.node_dir.private_files import read_file
 from comity.node.signing.context import body_of, decoded
 from comity.protocol.bodies.execution import LaunchTicket
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.name_escaping import AssetSlot, asset_and_partition
+from comity.protocol.serialization.name_escaping import AssetPartitionKey, asset_and_partition
 
 STEP_BYTES_MAX: Final = 4 * 1_048_576
 """The longest step, as JSON, that the local API accepts."""
@@ -48,25 +48,25 @@ class StepOptions:
     isolates: bool | None = None
 
 
-def step_form(file: Path | None, words: StepOptions) -> StepForm:
+def step_form(file: Path | None, words: StepOptions) -> StepRequest:
     """The step in a file, completed by the options, or a step from the options alone.
 
     Raises:
         ConfigError: neither the file nor the options name an output, or the file is not a step.
     """
     if file is None:
-        form = StepForm(
+        form = StepRequest(
             orchestrator="comity", run="explain", step="explain", job="", code=NO_CODE, outputs=[]
         )
     else:
         data, _ = read_file(file, STEP_BYTES_MAX)
         try:
-            form = msgspec.json.decode(data, type=StepForm)
+            form = msgspec.json.decode(data, type=StepRequest)
         except msgspec.DecodeError as exc:
             raise ConfigError(f"{file} is not a valid step request for the local API: {exc}") from exc
     columns = list(words.columns) if words.columns else None
     named = [
-        OutputForm(asset, key or words.partition, columns, reversible=True, isolates=True)
+        OutputSpec(asset, key or words.partition, columns, reversible=True, isolates=True)
         for asset, key in map(slot_named, words.assets)
     ]
     outputs = [_as_supposed(output, words) for output in (*form.outputs, *named)]
@@ -83,7 +83,7 @@ def step_form(file: Path | None, words: StepOptions) -> StepForm:
         run=run or form.run,
         job=job or form.job,
         outputs=outputs,
-        inputs=[*form.inputs, *(InputForm(*slot_named(text)) for text in words.inputs)],
+        inputs=[*form.inputs, *(InputSpec(*slot_named(text)) for text in words.inputs)],
         purpose=words.purpose or form.purpose,
         credential=words.credential or form.credential,
         ticket=ticket,
@@ -91,7 +91,7 @@ def step_form(file: Path | None, words: StepOptions) -> StepForm:
     )
 
 
-def _as_supposed(output: OutputForm, words: StepOptions) -> OutputForm:
+def _as_supposed(output: OutputSpec, words: StepOptions) -> OutputSpec:
     return dataclasses.replace(
         output,
         reversible=output.reversible if words.reversible is None else words.reversible,
@@ -99,7 +99,7 @@ def _as_supposed(output: OutputForm, words: StepOptions) -> OutputForm:
     )
 
 
-def slot_named(text: str) -> AssetSlot:
+def slot_named(text: str) -> AssetPartitionKey:
     """The slot of an option's value: `ASSET` or `ASSET@PARTITION`."""
     asset, partition = asset_and_partition(text)
-    return AssetSlot(asset, partition or "")
+    return AssetPartitionKey(asset, partition or "")

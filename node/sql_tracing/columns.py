@@ -14,7 +14,7 @@ MACRO: Final = f"{MARK}macro"
 """A function that stands for a macro in a forecast. Its arguments may be columns, and it may write a list of them."""
 UNNAMED: Final = f"{MARK}unnamed"
 """Begins the name of a column whose real name is not known."""
-ColumnsOf: TypeAlias = Callable[[tuple[str, ...], str], Sequence[str] | None]
+ColumnLookup: TypeAlias = Callable[[tuple[str, ...], str], Sequence[str] | None]
 """Gives the columns of a table, or None. It gets the parts of the table's name in lower case, and the table as SQL."""
 
 

@@ -22,7 +22,7 @@ _TABLES: Final = ("model", "seed", "snapshot", "source")
 _BUILT_ANEW: Final = ("table", "view", "seed", "ephemeral", "external")
 
 
-class _Dagster(msgspec.Struct, frozen=True):
+class _DagsterMeta(msgspec.Struct, frozen=True):
     asset_key: str | tuple[str, ...] = ()
 
 
@@ -50,7 +50,7 @@ class _DependsOn(msgspec.Struct, frozen=True):
     nodes: tuple[str, ...] = ()
 
 
-class _Node(msgspec.Struct, frozen=True):
+class _ManifestNode(msgspec.Struct, frozen=True):
     resource_type: str
     name: str
     source_name: str = ""
@@ -69,16 +69,16 @@ class _Node(msgspec.Struct, frozen=True):
         return self.resource_type in _TABLES and self.config.materialized != "ephemeral"
 
 
-class DbtStatement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class DbtComityMeta(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The metadata `comity` of a table or a column in dbt."""
 
     data_class: str
 
 
 class _Manifest(msgspec.Struct, frozen=True):
-    nodes: dict[str, _Node]
-    sources: dict[str, _Node]
-    functions: dict[str, _Node] | None = None
+    nodes: dict[str, _ManifestNode]
+    sources: dict[str, _ManifestNode]
+    functions: dict[str, _ManifestNode] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +155,7 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
     Raises:
         ConfigError: `meta.comity` of a column does not name a class.
     """
-    nodes: dict[str, _Node] = {}
+    nodes: dict[str, _ManifestNode] = {}
     waiting = [unique_id]
     try:
         while waiting:
@@ -164,7 +164,7 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
             if raw is None or node_id in nodes:
                 continue
             if node_id == unique_id or raw.get("config", {}).get("materialized") == "ephemeral":
-                nodes[node_id] = msgspec.convert(raw, _Node)
+                nodes[node_id] = msgspec.convert(raw, _ManifestNode)
                 waiting += nodes[node_id].depends_on.nodes
         stated = {
             name: _meta(column).get("comity")
@@ -172,7 +172,7 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
             for name, column in node.columns.items()
         }
         classes = {
-            name: msgspec.convert(meta, DbtStatement).data_class for name, meta in stated.items() if meta
+            name: msgspec.convert(meta, DbtComityMeta).data_class for name, meta in stated.items() if meta
         }
     except msgspec.ValidationError as exc:
         problem = (
@@ -191,7 +191,7 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
     return DbtColumns(classes, transitive_sources(steps), all(query.complete for query in queries))
 
 
-def _added_by_dbt(node: _Node) -> dict[str, frozenset[str]]:
+def _added_by_dbt(node: _ManifestNode) -> dict[str, frozenset[str]]:
     """The sources of the columns that dbt adds to a snapshot. The first one is a hash of the key and the time."""
     if node.resource_type != "snapshot":
         return {}
@@ -232,14 +232,14 @@ def dbt_subject(manifest: Mapping[str, Any], unique_id: str) -> object:
     return cast("dict[str, object]", stated).get("subject") if isinstance(stated, dict) else None
 
 
-def _meta(described: _Node | _Column) -> dict[str, Any]:
+def _meta(described: _ManifestNode | _Column) -> dict[str, Any]:
     """The metadata in the configuration, or else that beside it, which dbt wrote alone before 1.10."""
     return (described.config.meta if described.config else None) or described.meta or {}
 
 
-def _asset_key(node: _Node) -> tuple[str, ...]:
+def _asset_key(node: _ManifestNode) -> tuple[str, ...]:
     """The same as `default_asset_key_fn` of dagster-dbt."""
-    key = msgspec.convert(_meta(node).get("dagster") or {}, _Dagster).asset_key
+    key = msgspec.convert(_meta(node).get("dagster") or {}, _DagsterMeta).asset_key
     if key:
         return (key,) if isinstance(key, str) else key
     if node.resource_type == "source":
@@ -249,7 +249,7 @@ def _asset_key(node: _Node) -> tuple[str, ...]:
     return (node.name,) if node.config.schema is None else (node.config.schema, node.name)
 
 
-def _parents(node: _Node, nodes: Mapping[str, _Node]) -> Iterator[str]:
+def _parents(node: _ManifestNode, nodes: Mapping[str, _ManifestNode]) -> Iterator[str]:
     waiting, seen = list(node.depends_on.nodes), set[str]()
     while waiting:
         unique_id = waiting.pop(0)

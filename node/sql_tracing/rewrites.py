@@ -30,7 +30,7 @@ _WITHOUT_VALUES: Final = (
 _STAR_OPTIONS: Final = ("except_", "replace", "rename")
 
 
-class UnsureError(Exception):
+class AmbiguousLineageError(Exception):
     """The number, the names or the order of some columns are not known. So every column is in doubt."""
 
 
@@ -155,7 +155,7 @@ def before_names(tree: Any, dialect: str, columns: Container[str]) -> None:
         UnsureError: the query has such a part, and it is not within one column.
     """
     if tree.find(exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
-        raise UnsureError
+        raise AmbiguousLineageError
     by_place = any(not union.args.get("by_name") for union in tree.find_all(exp.SetOperation)) or any(
         alias.columns and isinstance(alias.parent, (exp.CTE, exp.Subquery))
         for alias in tree.find_all(exp.TableAlias)
@@ -166,15 +166,15 @@ def before_names(tree: Any, dialect: str, columns: Container[str]) -> None:
             parts = list(scopes.find_all_in_scope(item, (exp.Star, exp.Columns)))
             is_one = dialect == "postgres" and not item.alias.startswith(UNNAMED)
             if not is_one and not all(map(_is_unpacked, parts)):
-                raise UnsureError
+                raise AmbiguousLineageError
             if _may_spread(item, dialect) and item.alias.startswith(UNNAMED):
-                raise UnsureError
+                raise AmbiguousLineageError
     for part in list(tree.find_all(exp.SetOperation, exp.Subquery)):
         if isinstance(part, exp.Subquery) and isinstance(part.this, exp.Table) and part.alias:
-            raise UnsureError
+            raise AmbiguousLineageError
         if part.args.get("by_name"):
             if getattr(part.find_ancestor(exp.CTE, exp.Subquery), "alias_column_names", None):
-                raise UnsureError
+                raise AmbiguousLineageError
             # With this, sqlglot knows that the result has the columns of both sides.
             part.set("side", "FULL")
     _mark_values(tree, columns)
@@ -201,16 +201,16 @@ def _check_stars(select: Any, *, by_place: bool) -> None:
     tables, joins = [part.text("table") for part in items], list(scopes.find_all_in_scope(select, exp.Join))
     options = [option for star in stars for key in _STAR_OPTIONS for option in star.args.get(key) or ()]
     if options and len(items) > 1 and ("" in tables or len(set(tables)) < len(tables)):
-        raise UnsureError
+        raise AmbiguousLineageError
     if "" in tables and joins:
         is_in_order = all(isinstance(part.this, exp.Table) for part in (select.args["from_"], *joins))
         is_merged = any(join.args.get("using") or join.method == "NATURAL" for join in joins)
         if by_place and (is_merged or not is_in_order):
-            raise UnsureError
+            raise AmbiguousLineageError
         if is_merged and any(option.arg_key != "except_" for option in options):
-            raise UnsureError
+            raise AmbiguousLineageError
         if any(option.unalias().text("table") for option in options if option.arg_key != "replace"):
-            raise UnsureError
+            raise AmbiguousLineageError
 
 
 def _is_in_map(entry: Any) -> bool:
@@ -278,7 +278,7 @@ def _aliased(item: Any) -> Any:
     if isinstance(item, exp.Alias):
         return item
     if item.is_star or not item.alias_or_name:
-        raise UnsureError
+        raise AmbiguousLineageError
     return exp.Alias(this=item, alias=exp.to_identifier(item.alias_or_name))
 
 
@@ -315,14 +315,14 @@ def _align(union: Any) -> None:
     """Give both sides of a union the same order of columns, or raise `UnsureError`. sqlglot pairs them by place."""
     sides = selects_of(union.this), selects_of(union.expression)
     if not all(isinstance(query, exp.Select) for side in sides for query in side):
-        raise UnsureError
+        raise AmbiguousLineageError
     left, right = (side[0].named_selects for side in sides)
     if not union.args.get("by_name"):
         if len(left) != len(right):
-            raise UnsureError
+            raise AmbiguousLineageError
         return
     if any(len(set(names)) < len(names) for names in (left, right)) or UNNAMED in " ".join(left + right):
-        raise UnsureError
+        raise AmbiguousLineageError
     for side, names in zip(sides, (left, right), strict=True):
         for select in side:
             items = dict(zip(names, select.selects, strict=True))

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS, ColumnsOf, SqlSources
+from comity.node.sql_tracing.columns import ALL_COLUMNS, ColumnLookup, SqlSources
 
 
 def sql_sources(
-    sql: str, dialect: str, columns_of: ColumnsOf | None = None, result: Sequence[str] | None = None
+    sql: str, dialect: str, columns_of: ColumnLookup | None = None, result: Sequence[str] | None = None
 ) -> SqlSources:
     """The sources of the columns of a query. It never fails: a query that cannot be read has `ALL_COLUMNS`.
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS, MARK, ColumnsOf
+from comity.node.sql_tracing.columns import ALL_COLUMNS, MARK, ColumnLookup
 
 exp: Any = import_module("sqlglot").exp
 scopes: Any = import_module("sqlglot.optimizer.scope")
@@ -14,7 +14,7 @@ scopes: Any = import_module("sqlglot.optimizer.scope")
 EVERYTHING: Final = frozenset({ALL_COLUMNS})
 
 
-class Tables:
+class QueryTables:
     """Gives each table of a query a name of its own. Its former name stays as its alias.
 
     Attributes:
@@ -22,7 +22,7 @@ class Tables:
         unknown: the tables whose columns are not known. Each has one column that stands for all others.
     """
 
-    def __init__(self, tree: Any, dialect: str, columns_of: ColumnsOf | None) -> None:
+    def __init__(self, tree: Any, dialect: str, columns_of: ColumnLookup | None) -> None:
         self.columns: dict[str, dict[str, frozenset[str]]] = {}
         self.unknown: set[str] = set()
         for table in list(tree.find_all(exp.Table)):
@@ -166,7 +166,7 @@ def _rename_in_subquery(table: Any) -> None:
         table.replace(exp.Subquery(this=read, **kept))
 
 
-def _real_columns(table: Any, dialect: str, columns_of: ColumnsOf) -> list[str] | None:
+def _real_columns(table: Any, dialect: str, columns_of: ColumnLookup) -> list[str] | None:
     if isinstance(table.this, exp.Anonymous) and table.this.name.lower() == "query":
         raise ValueError("the query runs a string as SQL")
     bare = exp.Table(

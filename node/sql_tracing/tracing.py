@@ -10,10 +10,17 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
-from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED, ColumnsOf, SqlSources
-from comity.node.sql_tracing.rewrites import PERHAPS, UnsureError, after_names, before_names, simplified, stem
+from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED, ColumnLookup, SqlSources
+from comity.node.sql_tracing.rewrites import (
+    PERHAPS,
+    AmbiguousLineageError,
+    after_names,
+    before_names,
+    simplified,
+    stem,
+)
 from comity.node.sql_tracing.row_structs import expand_row_structs
-from comity.node.sql_tracing.tables import Tables, exp, names_in, scopes, selects_of
+from comity.node.sql_tracing.tables import QueryTables, exp, names_in, scopes, selects_of
 
 sqlglot: Any = import_module("sqlglot")
 _lineage: Any = import_module("sqlglot.lineage").lineage
@@ -23,21 +30,23 @@ _MappingSchema: Any = import_module("sqlglot.schema").MappingSchema
 _Columns = list[tuple[str, frozenset[str]]]
 
 
-def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequence[str] | None) -> SqlSources:
+def traced(
+    sql: str, dialect: str, columns_of: ColumnLookup | None, result: Sequence[str] | None
+) -> SqlSources:
     """See `sql_sources`. It raises whatever sqlglot raises for a text that is not one query."""
     dialect = dialect if sqlglot.Dialect.get(dialect) else ""
     (tree,) = (
         part for part in sqlglot.parse(sql, read=dialect) if part and not isinstance(part, exp.Semicolon)
     )
     if isinstance(tree, exp.Command) or not tree.find(exp.Query, exp.Table):
-        raise UnsureError
+        raise AmbiguousLineageError
     if any(map(_hides_name, tree.walk())):
-        raise UnsureError
+        raise AmbiguousLineageError
     has_lists = any(
         call.name == MACRO and isinstance(call.parent, exp.Select) for call in tree.find_all(exp.Anonymous)
     )
     tree = simplified(tree, dialect)
-    tables = Tables(tree, dialect, columns_of)
+    tables = QueryTables(tree, dialect, columns_of)
     most, named = tables.most(tree), names_in(tree)
     has_row_structs = dialect == "duckdb" and expand_row_structs(tree, tables.names())
     items = getattr(selects_of(tree)[0], "selects", None) or [exp.Star()]
@@ -49,13 +58,13 @@ def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequenc
     written = sorted(named) if by_name else [column.alias for column in items]
     try:
         if tables.unknown and result is not None:
-            raise UnsureError
+            raise AmbiguousLineageError
         # What looks like a whole row could be a column of an unknown table.
         is_sure = not tables.unknown or (tables.suppose(tree) and not has_row_structs)
         columns = _columns(tree, dialect, tables, most)
         if result is not None:
             return SqlSources(_matched(columns, result, most, by_name=by_name))
-    except (UnsureError, sqlglot.errors.SqlglotError, LookupError, ValueError):
+    except (AmbiguousLineageError, sqlglot.errors.SqlglotError, LookupError, ValueError):
         if result is not None:
             return SqlSources([(name, most) for name in result])
         is_sure, columns = False, [(name, most) for name in written]
@@ -73,7 +82,7 @@ def _hides_name(part: Any) -> bool:
     return (is_called or part.key == "dynamicidentifier") and not isinstance(part.parent, exp.Table)
 
 
-def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _Columns:
+def _columns(tree: Any, dialect: str, tables: QueryTables, most: frozenset[str]) -> _Columns:
     """The columns of a query as sqlglot names them, with their sources; `UnsureError` if they are not known."""
     known = tables.names()
     before_names(tree, dialect, known)
@@ -102,7 +111,7 @@ def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _
         item.set("alias", exp.to_identifier(f"{MARK}{place}"))
     scope = scopes.build_scope(tree)
     if {id(query) for query in tree.find_all(exp.Select)} - {id(sub.expression) for sub in scope.traverse()}:
-        raise UnsureError
+        raise AmbiguousLineageError
     options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
     return [
         (name, _sources_at_ends(_lineage(f"{MARK}{place}", tree, **options), tables, most))
@@ -110,7 +119,7 @@ def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _
     ]
 
 
-def _sources_at_ends(trace: Any, tables: Tables, most: frozenset[str]) -> frozenset[str]:
+def _sources_at_ends(trace: Any, tables: QueryTables, most: frozenset[str]) -> frozenset[str]:
     """The columns of tables at which a trace ends, and `most` if it ends elsewhere."""
     sources: set[str] = set()
     for node in trace.walk():

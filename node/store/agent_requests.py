@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.protocol.decision_inputs.extracts import Statement
+from comity.protocol.decision_inputs.extracts import SqlStatement
 from comity.protocol.errors import StoreError
 
 UNCOUNTED_MAX: Final = 10_000
@@ -62,7 +62,7 @@ class AgentRequest(msgspec.Struct, omit_defaults=True):
     arguments: dict[str, Any]
     chain: list[str] = []
     tickets: str = ""
-    statement: Statement | None = None
+    statement: SqlStatement | None = None
     purpose: str = ""
     versions: dict[str, list[str]] = {}
     opens: bool = False
@@ -74,7 +74,7 @@ class AgentRequest(msgspec.Struct, omit_defaults=True):
     version: str = ""
 
 
-class AgentRequests:
+class AgentRequestStore:
     """The file. One thread uses it.
 
     Raises:

@@ -10,9 +10,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from comity.node.store.rows import FiledRecord
+from comity.node.store.rows import RecordRow
 from comity.node.store.state_rows import TableRow
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 
 FILED_KINDS: Final = ("intent", "actuation")
 
@@ -48,7 +48,7 @@ class InputRow(TableRow, frozen=True):
     row: int
 
 
-def rows_of(record: FiledRecord) -> Iterator[TableRow]:
+def rows_of(record: RecordRow) -> Iterator[TableRow]:
     """The rows of a record. It has none if its body cannot be read."""
     if record.kind == "intent" and (intent := record.read(Intent)) is not None:
         partitions: defaultdict[str, list[str]] = defaultdict(list)
@@ -59,7 +59,7 @@ def rows_of(record: FiledRecord) -> Iterator[TableRow]:
                 asset, record.at, record.place, record.member, intent.run.run, min(keys), max(keys)
             )
         yield from (InputRow(version, promoted=False, row=record.place) for version in intent.inputs())
-    elif record.kind == "actuation" and (actuation := record.read(Actuation)) is not None:
+    elif record.kind == "actuation" and (actuation := record.read(MaterializationRecord)) is not None:
         promoted = record.has_outcome("promoted")
         if promoted:
             yield VersionRow(actuation.asset, record.place, actuation.subjects is not None)

@@ -29,7 +29,7 @@ from comity.node.store import sql_statements
 from comity.node.store.lock import StoreLock, boot, make_private
 from comity.node.store.rows import INCARNATION_BYTES, Row
 from comity.node.store.tables import SCHEMA, definitions
-from comity.node.store.translated_errors import TranslatedErrors
+from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.node.store.upgrade import require_schema, upgrade
 from comity.protocol.errors import LocalProtocolError, StoreError
 
@@ -70,7 +70,7 @@ class Database:
     ) -> None:
         self.path = path
         self._seconds = seconds
-        self._translated = TranslatedErrors(path)
+        self._translated = StoreErrorTranslator(path)
         self._write_lock = threading.RLock()
         self._read_lock = threading.Lock()
         self._depth = 0

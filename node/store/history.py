@@ -22,7 +22,7 @@ from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.envelope import PAYLOAD_TYPE, BodyReference, SignedRecord, record_id
 from comity.protocol.serialization.identifiers import Timestamp, has_form, sha256
-from comity.protocol.serialization.kinds import KINDS, Kind
+from comity.protocol.serialization.kinds import KINDS, RecordKind
 from comity.protocol.serialization.toml_values import date_of
 
 PAGE: Final = 200
@@ -37,7 +37,7 @@ SELECT before, own_index FROM (
 """
 
 
-class Heading(msgspec.Struct, frozen=True, gc=False):
+class HeaderSummary(msgspec.Struct, frozen=True, gc=False):
     """The fields of a header that a report needs."""
 
     kind: str
@@ -57,7 +57,7 @@ class Heading(msgspec.Struct, frozen=True, gc=False):
         return f"{self.kind.replace('_', ' ')} {record.hex()} from {date_of(self.at)}"
 
 
-class Stored(msgspec.Struct, frozen=True, gc=False):
+class StoredRecord(msgspec.Struct, frozen=True, gc=False):
     """A record that was verified earlier. It has the attributes that `relied_records.closure` reads.
 
     Attributes:
@@ -65,14 +65,14 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     """
 
     id: bytes
-    kind: Kind
-    header: Heading
+    kind: RecordKind
+    header: HeaderSummary
     body: Any
     authority: bytes | None
     parts: tuple[bytes, bytes, bytes]
 
     @property
-    def record(self) -> Stored:
+    def record(self) -> StoredRecord:
         return self
 
     @property
@@ -88,12 +88,12 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
 
 
 _write: Final = msgspec.msgpack.Encoder().encode
-_heading: Final = msgspec.msgpack.Decoder(Heading).decode
+_heading: Final = msgspec.msgpack.Decoder(HeaderSummary).decode
 _travelling: Final = msgspec.msgpack.Decoder(tuple[str, bytes, msgspec.Raw, bytes]).decode
 _BODIES: Final = {name: msgspec.msgpack.Decoder(kind.form).decode for name, kind in KINDS.items()}
 
 
-def heading_of(record: bytes, data: object) -> Heading | None:
+def heading_of(record: bytes, data: object) -> HeaderSummary | None:
     """The header in some bytes; None unless they hash to the id of a record."""
     try:
         header = _heading(data) if isinstance(data, bytes) and record_id(data) == record else None
@@ -102,7 +102,7 @@ def heading_of(record: bytes, data: object) -> Heading | None:
     return header if header is not None and header.kind in KINDS else None
 
 
-def _stored(row: Row) -> Stored | None:
+def _stored(row: Row) -> StoredRecord | None:
     """The record in a row; None if its body was erased, or cannot be read."""
     header = heading_of(row[0], row[1])
     if header is None or not isinstance(row[2], bytes):
@@ -110,7 +110,7 @@ def _stored(row: Row) -> Stored | None:
     return with_body(row[0], header, row[1:4])
 
 
-def with_body(record: bytes, header: Heading, parts: tuple[bytes, bytes, bytes]) -> Stored | None:
+def with_body(record: bytes, header: HeaderSummary, parts: tuple[bytes, bytes, bytes]) -> StoredRecord | None:
     """A record whose header is known to be sound; None unless the last of its parts is its body."""
     try:
         if sha256(parts[2]) != header.body.digest:
@@ -118,16 +118,16 @@ def with_body(record: bytes, header: Heading, parts: tuple[bytes, bytes, bytes])
         body = _BODIES[header.kind](parts[2])
     except (msgspec.DecodeError, UnicodeDecodeError, TypeError):
         return None
-    return Stored(record, KINDS[header.kind], header, body, header.authority, parts)
+    return StoredRecord(record, KINDS[header.kind], header, body, header.authority, parts)
 
 
-def as_stored(data: bytes) -> Stored | None:
+def as_stored(data: bytes) -> StoredRecord | None:
     """A record as it travels, after its verification."""
     _, header, signatures, body = _travelling(data)
     return _stored((record_id(header), header, bytes(signatures), body))
 
 
-class History:
+class HistoryReader:
     """The records of one coalition in a store.
 
     Attributes:
@@ -139,15 +139,15 @@ class History:
         self.connection, self._run, self.is_misfiled = connection, connection.execute, False
         connection.text_factory = partial(bytes.decode, errors="replace")
         self.coalition = coalition
-        self.read: dict[bytes, Stored] = {}
+        self.read: dict[bytes, StoredRecord] = {}
 
-    def find(self, wanted: bytes) -> Stored | None:
+    def find(self, wanted: bytes) -> StoredRecord | None:
         record = self.read.get(wanted)
         if record is None:
             (record,) = self._select_records("records WHERE id = ?", wanted) or (None,)
         return record
 
-    def about(self, subject: bytes) -> list[Stored]:
+    def about(self, subject: bytes) -> list[StoredRecord]:
         """The records whose header names a subject."""
         tables = ("subjects", "unfiled")[: 1 + self.is_misfiled]
         records = (
@@ -157,7 +157,7 @@ class History:
         )
         return list({record.id: record for record in records if subject in record.header.subject}.values())
 
-    def governance(self, *kinds: str) -> list[Stored]:
+    def governance(self, *kinds: str) -> list[StoredRecord]:
         """The records of some kinds in the governance log."""
         marks = ", ".join("?" * len(kinds))
         where = f"coalition = ? AND arrival IS NOT NULL AND +kind IN ({marks})"
@@ -167,13 +167,13 @@ class History:
             if e.header.kind in kinds
         ]
 
-    def _select_records(self, source: str, *values: object) -> list[Stored]:
+    def _select_records(self, source: str, *values: object) -> list[StoredRecord]:
         records = [r for r in map(_stored, self._run(f"{_PARTS} {source}", values)) if r is not None]
         for record in records:
             self.read[record.id] = record
         return records
 
-    def between(self, kind: str, since: int, before: int) -> Iterator[Stored]:
+    def between(self, kind: str, since: int, before: int) -> Iterator[StoredRecord]:
         """The records of a kind that state a time in a period, the oldest first."""
         where = "kind = ? AND (at, id) > (?, ?) AND at < ? AND +coalition = ? ORDER BY at, id LIMIT ?"
         statement = f"SELECT id, header, signatures, body, at FROM records WHERE {where}"  # noqa: S608
@@ -186,7 +186,7 @@ class History:
         statement = "SELECT count(*) FROM records WHERE kind = ? AND at >= ? AND at < ?"
         return int(self._run(statement, (kind, since, before)).fetchone()[0])
 
-    def gaps(self, of_execution: range) -> Iterator[tuple[int, Stored | None, Stored | None]]:
+    def gaps(self, of_execution: range) -> Iterator[tuple[int, StoredRecord | None, StoredRecord | None]]:
         """The runs of numbers that the node's own records lack: how many, and the records before and after them."""
         where = "records WHERE coalition = ? AND log = ? AND own_index = ? AND own_index IS NOT NULL"
         for log, numbers in (("execution", of_execution), ("governance", range(INT_MAX))):
@@ -202,7 +202,7 @@ class History:
         statement = "SELECT CAST(asset AS TEXT), actuation FROM heads WHERE coalition = ?"
         return dict(self._run(statement, (self.coalition,)))
 
-    def rows_withheld(self, version: Stored) -> int:
+    def rows_withheld(self, version: StoredRecord) -> int:
         """The rows that obligations took from a version, as far as the store still has their number."""
         statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
         body = version.body
@@ -228,11 +228,11 @@ class History:
 
 
 @contextmanager
-def history(store: Path, coalition: bytes) -> Generator[History, None, None]:
+def history(store: Path, coalition: bytes) -> Generator[HistoryReader, None, None]:
     """Open a store for reading.
 
     Raises:
         StoreError: there is no store, or it cannot be read.
     """
     with reading(store) as connection:
-        yield History(connection, coalition)
+        yield HistoryReader(connection, coalition)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.attestation.logs.tree import GrowingTree, left_size, node_hash
+from comity.attestation.logs.tree import IncrementalMerkleTree, left_size, node_hash
 from comity.node.store.queries import Store
-from comity.node.store.state_rows import Subtree
+from comity.node.store.state_rows import SubtreeRootRow
 
 HASHED_AGAIN_MAX: Final = 63
 """Leaves of a subtree that is hashed each time. The stored roots above it take less than 2 bytes for each record."""
@@ -23,14 +23,14 @@ class LogTree:
         count, position = end - begin, self._first + begin
         if count <= HASHED_AGAIN_MAX:
             leaves = self._store.leaves(position, position + count)
-            return GrowingTree(leaves).root() if len(leaves) == count else b""
+            return IncrementalMerkleTree(leaves).root() if len(leaves) == count else b""
         is_whole = count.bit_count() == 1
-        if is_whole and (known := self._store.find(Subtree, position, count)) is not None:
+        if is_whole and (known := self._store.find(SubtreeRootRow, position, count)) is not None:
             return known.root
         middle = begin + left_size(count)
         if not (left := self.hash_of(begin, middle)) or not (right := self.hash_of(middle, end)):
             return b""
         root = node_hash(left, right)
         if is_whole:
-            self._store.save(Subtree(position, count, root))
+            self._store.save(SubtreeRootRow(position, count, root))
         return root

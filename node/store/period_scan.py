@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from comity.attestation.logs.tree import GrowingTree, node_hash
+from comity.attestation.logs.tree import IncrementalMerkleTree, node_hash
 from comity.node.store.history import heading_of
 from comity.node.store.log_tree import HASHED_AGAIN_MAX
-from comity.node.store.scan import Scan
+from comity.node.store.scan import StoreScan
 from comity.node.store.sql_statements import LEAVES
 from comity.protocol.bodies.control_changes import CONTROLS
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
@@ -41,7 +41,7 @@ _SEARCHED_TOGETHER: Final = 16_384
 _LOGGED: Final = frozenset(kinds_with("logged"))
 
 
-class PeriodScan(Scan):
+class PeriodScan(StoreScan):
     """It finds records by the store's indices. A record that they hide still has its leaf, and so is a finding."""
 
     _SOURCE = "chosen CROSS JOIN records USING (row)"
@@ -108,7 +108,7 @@ class PeriodScan(Scan):
         position = place + self._first
         if count <= HASHED_AGAIN_MAX:
             leaves = self._run(LEAVES, {"first": position, "end": position + count})
-            return GrowingTree(leaf for (leaf,) in leaves).root()
+            return IncrementalMerkleTree(leaf for (leaf,) in leaves).root()
         stored = "SELECT CAST(root AS BLOB) FROM subtrees WHERE first = ? AND count = ?"
         for (root,) in self._run(stored, (position, count)).fetchall():
             if len(root or b"") == DIGEST_BYTES:

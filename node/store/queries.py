@@ -24,15 +24,15 @@ from comity.node.store.rows import (
     OBSERVATIONS_MAX,
     PRUNED,
     QUERY_ROWS_MAX,
-    Cursor,
+    FeedCursor,
     FeedPage,
-    FiledRecord,
     Head,
     IntentRow,
-    Observation,
+    ObservationRow,
+    RecordRow,
     Row,
     RunRow,
-    Withheld,
+    WithheldRow,
     coalition_of,
     columns_of,
     cut_page,
@@ -77,8 +77,8 @@ class Store(Database):
         """The rows of a query that also meet the optional conditions (`narrowed`)."""
         return self._rows(narrowed(query, equal, *conditions), **equal, **values)
 
-    def _filed(self, statement: str, /, **values: Any) -> list[FiledRecord]:
-        return [FiledRecord(*row) for row in self._rows(statement, **values)]
+    def _filed(self, statement: str, /, **values: Any) -> list[RecordRow]:
+        return [RecordRow(*row) for row in self._rows(statement, **values)]
 
     def _save(self, table: str, row: Any, **more: Any) -> None:
         with self.batch():
@@ -184,7 +184,7 @@ class Store(Database):
         values = {"subject": subject, "after": after, "limit": limit}
         return [record_of(row) for row in self._matching(sql_statements.ABOUT, equal, *conditions, **values)]
 
-    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[FiledRecord]:
+    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[RecordRow]:
         """The records that `about(subject)` would find, after a given place (0: all).
 
         They are in the order in which they were stored. So reading a few of very many records costs only a few reads.
@@ -326,19 +326,19 @@ class Store(Database):
         limits = {"first": beginning, "last": beginning + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
         return [row[0] for row in self._rows(sql_statements.RUNS_ASKING, coalition=coalition, **limits)]
 
-    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[FiledRecord]:
+    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
         """The promoted actuations of an asset in all realms, after a place and in the order of `filed`."""
         return self._filed(
             sql_statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit
         )
 
-    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[FiledRecord]:
+    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
         """As `versions`, those of all assets that name an index of subjects."""
         return self._filed(
             sql_statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit
         )
 
-    def made_from(self, version: bytes, after: int, limit: int) -> list[FiledRecord]:
+    def made_from(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
         """As `versions`, those that have a version among their inputs."""
         return self._filed(sql_statements.MADE_FROM, version=version, after=after, limit=limit)
 
@@ -351,22 +351,22 @@ class Store(Database):
         """The places of the intents and actuations that read one of some versions."""
         return {row[0] for version in versions for row in self._rows(sql_statements.READERS, version=version)}
 
-    def at_places(self, places: Iterable[int]) -> list[FiledRecord]:
+    def at_places(self, places: Iterable[int]) -> list[RecordRow]:
         """The records that are held, in the order asked for."""
         with self._reading() as connection:
             rows = (
                 connection.execute(sql_statements.AT_PLACE, {"row": place}).fetchone() for place in places
             )
-            return [FiledRecord(*row) for row in rows if row is not None]
+            return [RecordRow(*row) for row in rows if row is not None]
 
     # The feeds of peers
 
-    def cursor(self, peer: str, coalition: bytes) -> Cursor | None:
+    def cursor(self, peer: str, coalition: bytes) -> FeedCursor | None:
         """The position up to which the peer's feed of a coalition was read; None if it was never read."""
         rows = self._rows(sql_statements.CURSOR, peer=peer, coalition=coalition)
-        return Cursor(*rows[0]) if rows else None
+        return FeedCursor(*rows[0]) if rows else None
 
-    def set_cursor(self, peer: str, coalition: bytes, cursor: Cursor) -> None:
+    def set_cursor(self, peer: str, coalition: bytes, cursor: FeedCursor) -> None:
         self._save("cursors", cursor, peer=peer, coalition=coalition)
 
     # Records that the node signs only once
@@ -559,7 +559,7 @@ class Store(Database):
         )
         return [Head(*row) for row in rows]
 
-    def save_withheld(self, rows: Iterable[Withheld]) -> None:
+    def save_withheld(self, rows: Iterable[WithheldRow]) -> None:
         """Keep withheld data. A new row replaces the row with the same (intent, asset, partition, obligation, column).
 
         Raises:
@@ -569,7 +569,7 @@ class Store(Database):
             for row in rows:
                 self._save("withheld", row, values=withheld_bytes(row))
 
-    def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, Withheld]]:
+    def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, WithheldRow]]:
         """Withheld data, each with the time when its intent last changed, the newest first."""
         rows = self._matching(sql_statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
         return [(row[0], withheld_of(row[1:])) for row in rows]
@@ -582,14 +582,14 @@ class Store(Database):
         if erased and outermost:
             self._truncate_wal()
 
-    def save_observation(self, row: Observation) -> None:
+    def save_observation(self, row: ObservationRow) -> None:
         """Keep the newest state of an observation, by its asset and its reason."""
         self._save("observations", row)
 
-    def observations(self, asset: str | None = None) -> list[Observation]:
+    def observations(self, asset: str | None = None) -> list[ObservationRow]:
         """The observations, the last updated first, at most `OBSERVATIONS_MAX`."""
         rows = self._matching(sql_statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX)
-        return [Observation(*row) for row in rows]
+        return [ObservationRow(*row) for row in rows]
 
     def forget_observations(self, before: int) -> None:
         """Delete observations that were last updated before a time, and the oldest beyond `OBSERVATIONS_MAX`."""

@@ -20,7 +20,7 @@ from comity.node.store.lock import StoreInUseError
 from comity.node.store.queries import Store
 from comity.node.store.rows import PRUNED, Row, record_of
 from comity.node.store.sql_statements import ABOUT, RECORD, narrowed
-from comity.node.store.translated_errors import TranslatedErrors
+from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.serialization.envelope import SignedRecord
 
 REMOVED_TOGETHER: Final = 2_000
@@ -41,7 +41,7 @@ _RANGES: Final = list(pairwise([*(bytes([first]) for first in range(256)), b"\xf
 """Ranges of keys, so that no transaction is large."""
 
 
-class PrunedStore:
+class StorePruner:
     """A store as a context. If its node is stopped, no node can start meanwhile. Otherwise the store is only read.
 
     The store of a stopped node is brought up to date first, as at a start.
@@ -55,7 +55,7 @@ class PrunedStore:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._translated = TranslatedErrors(path)
+        self._translated = StoreErrorTranslator(path)
         self.held: Store | None = None
         with self._translated, ExitStack() as undo:
             with suppress(StoreInUseError):

@@ -10,7 +10,7 @@ import msgspec
 
 from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError
 from comity.protocol.limits import ITEMS_MAX, RECORD_BYTES_MAX
-from comity.protocol.serialization.encoding import Form, decode_plain, decode_value, encode, pack
+from comity.protocol.serialization.encoding import CanonicalStruct, decode_plain, decode_value, encode, pack
 from comity.protocol.serialization.envelope import Header, Signature, SignedRecord, assemble
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.kinds import Log
@@ -31,7 +31,7 @@ WITHHELD_BYTES_MAX: Final = 1_048_576
 PRUNED: Final = "pruned"
 """The fact that says before which time records were removed."""
 
-FormT = TypeVar("FormT", bound=Form)
+StructT = TypeVar("StructT", bound=CanonicalStruct)
 Row = tuple[Any, ...]
 _SIGNATURES: Final[Any] = tuple[tuple[bytes, str, bytes], ...]
 _WITHHELD: Final = ("intent", "asset", "partition", "obligation", "column", "rows", "values")
@@ -54,7 +54,7 @@ class FeedPage:
 
 
 @dataclass(frozen=True, slots=True)
-class Cursor:
+class FeedCursor:
     """The last position that was read in a peer's feed. If the incarnation of its store has changed, go back to 0."""
 
     incarnation: bytes
@@ -62,7 +62,7 @@ class Cursor:
 
 
 @dataclass(frozen=True, slots=True)
-class FiledRecord:
+class RecordRow:
     """A record as the store keeps it. It was checked when it was stored, and is not checked again.
 
     Attributes:
@@ -79,7 +79,7 @@ class FiledRecord:
     header: bytes
     body: bytes | None
 
-    def read(self, form: type[FormT]) -> FormT | None:
+    def read(self, form: type[StructT]) -> StructT | None:
         """The body; None if it is missing, sealed, or of another form."""
         return _read(self.body or b"", form)
 
@@ -91,7 +91,7 @@ class FiledRecord:
         return header is not None and header.outcome == outcome
 
 
-def in_pages(query: Callable[[int, int], list[FiledRecord]], size: int) -> Iterator[list[FiledRecord]]:
+def in_pages(query: Callable[[int, int], list[RecordRow]], size: int) -> Iterator[list[RecordRow]]:
     """All answers to a query of the store that takes a place and a limit."""
     after = 0
     while page := query(after, size):
@@ -101,7 +101,7 @@ def in_pages(query: Callable[[int, int], list[FiledRecord]], size: int) -> Itera
         after = page[-1].place
 
 
-def _read(data: bytes, form: type[FormT]) -> FormT | None:
+def _read(data: bytes, form: type[StructT]) -> StructT | None:
     try:
         return msgspec.msgpack.decode(data, type=form)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -159,7 +159,7 @@ class Head:
 
 
 @dataclass(frozen=True, slots=True)
-class Withheld:
+class WithheldRow:
     """Data that an obligation kept out of an output. It stays on this node: no record, feed or bundle contains it."""
 
     intent: bytes
@@ -172,7 +172,7 @@ class Withheld:
 
 
 @dataclass(frozen=True, slots=True)
-class Observation:
+class ObservationRow:
     """How often one reason would have counted against an asset under observation. It stays on this node.
 
     Attributes:
@@ -255,7 +255,7 @@ def cut_page(arrivals: Iterable[tuple[int, SignedRecord]], after: int, end: int,
     return FeedPage(records=tuple(records), next=position, end=max(end, position) if records else end)
 
 
-def withheld_bytes(row: Withheld) -> bytes:
+def withheld_bytes(row: WithheldRow) -> bytes:
     """The values of a withheld row, in canonical bytes.
 
     Raises:
@@ -312,9 +312,9 @@ def record_values(
     }
 
 
-def filed_of(record: SignedRecord, row: int) -> FiledRecord:
+def filed_of(record: SignedRecord, row: int) -> RecordRow:
     header = record.header
-    return FiledRecord(
+    return RecordRow(
         row, record.id, header.kind, header.member, header.at, record.header_bytes, record.body_bytes
     )
 
@@ -339,7 +339,7 @@ def record_of(row: Row) -> SignedRecord:
     return record
 
 
-def withheld_of(row: Row) -> Withheld:
+def withheld_of(row: Row) -> WithheldRow:
     """The withheld data in a row of `withheld`, whose values are canonical bytes.
 
     Raises:
@@ -349,7 +349,7 @@ def withheld_of(row: Row) -> Withheld:
     try:
         values: Any = decode_value(packed, WITHHELD_BYTES_MAX) if isinstance(packed, bytes) else None
         # A column of SQLite holds a value of any type.
-        return msgspec.convert(dict(zip(_WITHHELD, (*known, values), strict=True)), Withheld)
+        return msgspec.convert(dict(zip(_WITHHELD, (*known, values), strict=True)), WithheldRow)
     except (DecodeError, msgspec.ValidationError) as exc:
         raise StoreError(f"The withheld values for {row[1]!r} are corrupted in the store: {exc}") from exc
 

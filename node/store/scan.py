@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from comity.node.store.history import Heading, History, Stored, heading_of
+from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord, heading_of
 from comity.protocol.limits import INT_MAX, LATE_S
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, sha256
 from comity.protocol.serialization.kinds import KINDS
@@ -58,7 +58,7 @@ ELSE (SELECT 1 FROM records WHERE id = places.id) END FROM places WHERE place >=
 """
 
 
-class Scan:
+class StoreScan:
     """The logs of a store at one moment. A *place* counts the leaves of all logs, from 0.
 
     Attributes:
@@ -71,7 +71,7 @@ class Scan:
 
     _SOURCE = "records"
 
-    def __init__(self, store: History, since: int, before: int) -> None:
+    def __init__(self, store: HistoryReader, since: int, before: int) -> None:
         self._store, self._period, self.places = store, (since, before), list[int]()
         self.numbers = range(INT_MAX)
         self._run = run = store.connection.execute
@@ -104,7 +104,7 @@ class Scan:
 
     def records(
         self, add: Callable[[str], None], progress: Callable[[str, int, int], object]
-    ) -> Iterator[tuple[bytes, Heading, int | None, bool]]:
+    ) -> Iterator[tuple[bytes, HeaderSummary, int | None, bool]]:
         """Each record with a sound header: its id, its header, its first place, and whether it is numbered as own.
 
         Args:
@@ -114,7 +114,7 @@ class Scan:
         while first <= last:
             rows = self._run(_RECORDS.format(self._SOURCE), (first, last, _PAGE))
             progress("checking the store", max(first, 0), last)
-            page, first = list[tuple[bytes, Heading, int | None, bool]](), last + 1
+            page, first = list[tuple[bytes, HeaderSummary, int | None, bool]](), last + 1
             for row, record, data, body, own_index, subjects, place, *columns in rows:
                 first, header = row + 1, heading_of(record, data)
                 if header is None:
@@ -134,7 +134,7 @@ class Scan:
                 page.append((record, header, place, own_index is not None))
             yield from page
 
-    def _differences(self, row: int, record: bytes, header: Heading, columns: list[Any]) -> str:
+    def _differences(self, row: int, record: bytes, header: HeaderSummary, columns: list[Any]) -> str:
         log, subjects = KINDS[header.kind].log_of(header.outcome), [named.hex() for named in header.subject]
         coalition = header.coalition or record
         signed = [header.kind, header.at, header.member, coalition, log, log == "governance", subjects]
@@ -149,7 +149,7 @@ class Scan:
         """Note a record that may have rows. The first time that is noted for it gives its order."""
         self._run("INSERT INTO matters VALUES (?, ?) ON CONFLICT DO NOTHING", (record, at))
 
-    def matters(self) -> Iterator[Stored]:
+    def matters(self) -> Iterator[StoredRecord]:
         """The records that were noted, the oldest first."""
         statement = "SELECT at, id FROM matters WHERE (at, id) > (?, ?) ORDER BY at, id LIMIT ?"
         page = [(-1, b"")]

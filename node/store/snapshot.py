@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from comity.node.store.rows import record_of
 from comity.node.store.sql_statements import OF_KIND, narrowed
-from comity.node.store.translated_errors import TranslatedErrors
+from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 
@@ -31,7 +31,7 @@ def snapshot(store: Path, target: Path) -> None:
     """
     with reading(store) as connection:
         connection.execute("VACUUM INTO ?", (str(target),))
-    with TranslatedErrors(target), closing(sqlite3.connect(target)) as copy:
+    with StoreErrorTranslator(target), closing(sqlite3.connect(target)) as copy:
         # The file with the requests of agents has no facts.
         if copy.execute("PRAGMA table_info(facts)").fetchall():
             copy.execute("UPDATE facts SET value = ? WHERE name = 'opened'", (_NOT_OPENED,))
@@ -62,7 +62,7 @@ def records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) ->
 @contextmanager
 def reading(store: Path) -> Generator[sqlite3.Connection, None, None]:
     """A connection that cannot write. Errors of SQLite become `StoreError`, and others stay as they are."""
-    with TranslatedErrors(store):
+    with StoreErrorTranslator(store):
         if not store.is_file():
             raise StoreError(
                 f"The store {store} does not exist. A node creates its store the first time it runs."

@@ -27,7 +27,7 @@ class TableRow(msgspec.Struct, frozen=True, gc=False):
         return cls(*(value if kind is None or isinstance(value, kind) else kind() for value, kind in pairs))
 
 
-class VerifiedMark(TableRow, frozen=True):
+class VerifiedProgressRow(TableRow, frozen=True):
     """The number of governance records that this node has verified, and a digest of them (`core/verified_feed.py`)."""
 
     table = "verified_marks"
@@ -36,7 +36,7 @@ class VerifiedMark(TableRow, frozen=True):
     digest: bytes
 
 
-class Loss(TableRow, frozen=True):
+class RecordLossRow(TableRow, frozen=True):
     """The time since which this incarnation of the store may lack records of its node (`core/lost_records.py`)."""
 
     table = "losses"
@@ -45,7 +45,7 @@ class Loss(TableRow, frozen=True):
     since: int
 
 
-class Regained(TableRow, frozen=True):
+class RecoveryProgressRow(TableRow, frozen=True):
     """The oldest lost record that a peer has sent back to this incarnation. `at` is 0 once it has sent all."""
 
     table = "regained"
@@ -56,7 +56,7 @@ class Regained(TableRow, frozen=True):
     record: bytes
 
 
-class BallotsRecalled(TableRow, frozen=True):
+class BallotRecoveryRow(TableRow, frozen=True):
     """The `Store.copied` after which this node has learned again what it had said in ballots (`core/next_epoch.py`)."""
 
     table = "ballots_recalled"
@@ -64,7 +64,7 @@ class BallotsRecalled(TableRow, frozen=True):
     copied: int
 
 
-class CarriedOver(TableRow, frozen=True):
+class RestoredCredentialRow(TableRow, frozen=True):
     """The state that other coalitions give a credential after a restore (`core/restored_credentials.py`)."""
 
     table = "carried_over"
@@ -72,7 +72,7 @@ class CarriedOver(TableRow, frozen=True):
     state: str
 
 
-class Outbox(TableRow, frozen=True):
+class LineageOutboxRow(TableRow, frozen=True):
     """The OpenLineage outbox (`notify/lineage_outbox.py`).
 
     Attributes:
@@ -87,7 +87,7 @@ class Outbox(TableRow, frozen=True):
     failures: int
 
 
-class Failure(TableRow, frozen=True):
+class StepFailureRow(TableRow, frozen=True):
     """A step that has failed, in the outbox.
 
     Attributes:
@@ -104,7 +104,7 @@ class Failure(TableRow, frozen=True):
     codes: bytes
 
 
-class Dataset(TableRow, frozen=True):
+class DatasetRow(TableRow, frozen=True):
     """The place in which the newest version of a slot was written, by the naming rules of OpenLineage."""
 
     table = "datasets"
@@ -115,7 +115,7 @@ class Dataset(TableRow, frozen=True):
     name: str
 
 
-class Returned(TableRow, frozen=True):
+class ReturnedColumnsRow(TableRow, frozen=True):
     """The columns that a step last returned for an export, as JSON (`derived_state/returned_columns.py`)."""
 
     table = "returned"
@@ -125,7 +125,7 @@ class Returned(TableRow, frozen=True):
     note: bytes
 
 
-class Subtree(TableRow, frozen=True):
+class SubtreeRootRow(TableRow, frozen=True):
     """The root over `count` leaves from a position on (`log_tree`)."""
 
     table = "subtrees"
@@ -150,7 +150,7 @@ class LogRow(TableRow, frozen=True):
     ahead: bytes
 
 
-class KeptCheckpoint(TableRow, frozen=True):
+class CheckpointRow(TableRow, frozen=True):
     """A checkpoint of this node. Its note has the signature, the node's time, and the first line of each witness."""
 
     table = "checkpoints"
@@ -161,7 +161,7 @@ class KeptCheckpoint(TableRow, frozen=True):
     note: bytes
 
 
-class Witnessed(TableRow, frozen=True):
+class WitnessCosignatureRow(TableRow, frozen=True):
     """The newest cosignature of a witness on a log of this node, in a note of its own. `key` is its verifier key."""
 
     table = "witnessed"
@@ -173,7 +173,7 @@ class Witnessed(TableRow, frozen=True):
     note: bytes
 
 
-class Cosigned(TableRow, frozen=True):
+class CosignedCheckpointRow(TableRow, frozen=True):
     """The newest checkpoint of another node's log that this node has cosigned (`core/cosigning.py`)."""
 
     table = "cosigned"
@@ -184,7 +184,7 @@ class Cosigned(TableRow, frozen=True):
     note: bytes
 
 
-class KeptSource(TableRow, frozen=True):
+class AssetSourceRow(TableRow, frozen=True):
     """Code of an asset that a step or a reviewer has named. `lists` has digests, in JSON."""
 
     table = "sources"
@@ -194,7 +194,7 @@ class KeptSource(TableRow, frozen=True):
     lists: str
 
 
-class FileList(TableRow, frozen=True):
+class FileListRow(TableRow, frozen=True):
     """The digests of some files by their paths, in JSON."""
 
     table = "file_lists"

@@ -9,7 +9,7 @@ from types import TracebackType
 from comity.protocol.errors import StoreError
 
 
-class TranslatedErrors:
+class StoreErrorTranslator:
     """A context that translates the errors of one store."""
 
     __slots__ = ("_path",)

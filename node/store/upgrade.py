@@ -14,9 +14,9 @@ from msgspec.structs import asdict
 from comity.node.store import sql_statements, state_rows
 from comity.node.store.asset_index import InputRow, rows_of
 from comity.node.store.head_names import names_raised
-from comity.node.store.rows import INCARNATION_BYTES, FiledRecord, Head, columns_of, record_of
+from comity.node.store.rows import INCARNATION_BYTES, Head, RecordRow, columns_of, record_of
 from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, WITH_LOG, definitions
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.body_decoding import decoded
 from comity.protocol.serialization.encoding import pack
@@ -110,7 +110,7 @@ def _back_to_production(
     realm = ""
     while newest is not None and realm != PRODUCTION:
         row = connection.execute(sql_statements.RECORD, {"id": newest}).fetchone()
-        version = decoded(record_of(row), Actuation) if row is not None else None
+        version = decoded(record_of(row), MaterializationRecord) if row is not None else None
         if version is None:
             return
         realm = version.record.header.realm
@@ -126,7 +126,7 @@ def _file_by_asset(connection: sqlite3.Connection, tell: Callable[[int], object]
     (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
     reported_at = time.monotonic()
     for coalition, *columns in connection.execute(_TO_FILE):
-        record = FiledRecord(*columns)
+        record = RecordRow(*columns)
         for row in rows_of(record):
             sql_statements.write(connection, row.table, asdict(row))
             if isinstance(row, InputRow) and row.promoted:
@@ -140,7 +140,7 @@ def _file_by_asset(connection: sqlite3.Connection, tell: Callable[[int], object]
     connection.executemany(f"DELETE {_HASHED}", [(b"used",), (b"asset",)])
 
 
-class _Failure(msgspec.Struct):
+class _LegacyFailure(msgspec.Struct):
     after: int
     at: int
     starts: list[bytes]
@@ -166,38 +166,38 @@ def _notes_in(
     """The notes that a row of `cursors` stood for. `value` is its column `incarnation`."""
     match name.split(" ", 4):
         case ["verified"]:
-            return [state_rows.VerifiedMark(coalition, position, value)]
+            return [state_rows.VerifiedProgressRow(coalition, position, value)]
         case ["lost", "records"]:
-            return [state_rows.Loss(coalition, value, position)]
+            return [state_rows.RecordLossRow(coalition, value, position)]
         case [peer, "lost", "records"]:
             incarnation, record = value[:INCARNATION_BYTES], value[INCARNATION_BYTES:]
-            return [state_rows.Regained(coalition, peer, incarnation, position, record)]
+            return [state_rows.RecoveryProgressRow(coalition, peer, incarnation, position, record)]
         case ["ballots"]:
-            return [state_rows.BallotsRecalled(coalition, position)]
+            return [state_rows.BallotRecoveryRow(coalition, position)]
         case ["taken", "back", "elsewhere"]:
             states = msgspec.json.decode(value, type=dict[str, str])
             return [
-                state_rows.CarriedOver(bytes.fromhex(credential), state)
+                state_rows.RestoredCredentialRow(bytes.fromhex(credential), state)
                 for credential, state in states.items()
             ]
         case ["openlineage", "place", realm, asset, partition]:
             place = msgspec.json.decode(value, type=dict[str, str])
-            return [state_rows.Dataset(realm, asset, partition, place["namespace"], place["name"])]
+            return [state_rows.DatasetRow(realm, asset, partition, place["namespace"], place["name"])]
         case ["openlineage", "sent"]:
             sent = msgspec.json.decode(value, type=dict[str, int])
             return [
-                state_rows.Outbox(
+                state_rows.LineageOutboxRow(
                     coalition, sent["records"], sent["failures"], _failure_count(connection, coalition)
                 )
             ]
         case ["openlineage", "failure", remainder]:
             step, newest = (
-                msgspec.json.decode(value, type=_Failure),
+                msgspec.json.decode(value, type=_LegacyFailure),
                 _failure_count(connection, coalition) - 1,
             )
             number = newest - (newest - int(remainder)) % _FAILURES_KEPT
             return [
-                state_rows.Failure(
+                state_rows.StepFailureRow(
                     coalition, number, step.after, step.at, pack(step.starts), pack(step.codes)
                 )
             ]

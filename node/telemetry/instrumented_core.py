@@ -12,16 +12,21 @@ from typing import Any, Final
 
 import structlog
 
-from comity.attestation.state_machines.record_set import Admission
-from comity.attestation.state_machines.requester import Effect, SendAsk, StandingChanged, StoreOwn
-from comity.attestation.state_machines.voter import AskArrived
+from comity.attestation.state_machines.record_set import AdmissionResult
+from comity.attestation.state_machines.requester import (
+    Effect,
+    SendVoteRequest,
+    StatusChanged,
+    StoreOwnRecords,
+)
+from comity.attestation.state_machines.voter import VoteRequestArrived
 from comity.node.clock import Clock
 from comity.node.core.core import CoalitionCore, CoreCallbacks
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
 from comity.protocol.bodies.execution import Permit, Refusal
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.frames import DeclineFrame, PageFrame, ProblemFrame
@@ -32,19 +37,19 @@ from comity.protocol.serialization.verified import is_decision
 log = structlog.get_logger("comity.node")
 
 _MODES: Final = tuple(
-    (b"\xa4mode" + encode(str(mode)), str(mode)) for mode in sorted(Mode, key=lambda mode: mode.rank)
+    (b"\xa4mode" + encode(str(mode)), str(mode)) for mode in sorted(OutcomeKind, key=lambda mode: mode.rank)
 )
 MALFORMED: Final = "malformed"
 """The reason for records that cannot be decoded: such an error has a sentence and no code."""
 
 
-class WatchedCore(CoalitionCore):
+class InstrumentedCore(CoalitionCore):
     """A `CoalitionCore` that logs what it does, and counts it in `metrics`."""
 
     def __init__(
         self,
         metrics: Metrics,
-        identity: Identity,
+        identity: NodeIdentity,
         store: Store,
         clock: Clock,
         engines: Mapping[bytes, Edition],
@@ -69,12 +74,12 @@ class WatchedCore(CoalitionCore):
         super()._do(effects)
         for effect in effects:
             match effect:
-                case SendAsk(ask, _, members):
+                case SendVoteRequest(ask, _, members):
                     self.metrics.asks.inc()
                     log.debug("asked", ask=ask.id.hex(), members=len(members))
-                case StoreOwn(records):
+                case StoreOwnRecords(records):
                     self._tell_decisions(records)
-                case StandingChanged(intent, standing) if not self._refiling:
+                case StatusChanged(intent, standing) if not self._refiling:
                     self.metrics.settled.add(standing)
                     if standing not in ("permitted", "refused"):
                         self._tell_waiting(intent, standing)
@@ -115,7 +120,7 @@ class WatchedCore(CoalitionCore):
             asks=tracked.asks,
         )
 
-    def judge(self, event: AskArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
+    def judge(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
         answer = super().judge(event)
         match answer:
             case SignedRecord():
@@ -127,7 +132,7 @@ class WatchedCore(CoalitionCore):
                 log.info("ask_declined", peer=event.source, ask=event.ask.id.hex(), code=code)
         return answer
 
-    def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
+    def _admission(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
         admission = super()._admission(offered, source)
         for record in admission.admitted:
             self.metrics.admitted.add(record.header.kind)
@@ -181,7 +186,7 @@ def mode_of_vote(vote: SignedRecord) -> str:
     No text in a vote has these bytes: the byte before the word of a mode cannot begin a character.
     """
     body = vote.body_bytes or b""
-    return next((word for mark, word in _MODES if mark in body), str(Mode.EXECUTE))
+    return next((word for mark, word in _MODES if mark in body), str(OutcomeKind.EXECUTE))
 
 
 def _reason(error: VerificationError | DecodeError) -> str:

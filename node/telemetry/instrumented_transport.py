@@ -8,14 +8,14 @@ from typing import Final, Protocol
 import trio
 
 from comity.gossip.gossip import Gossip
-from comity.gossip.invitees import GuestHandler, Receiver
+from comity.gossip.invitees import InviteeHandler, InviteeServer
 from comity.gossip.transport import (
-    Handler,
     Peer,
     PeerEvent,
     PeerFault,
     PeerName,
     RequestError,
+    RequestHandler,
     Transport,
 )
 from comity.node.telemetry.metrics import Metrics
@@ -39,7 +39,7 @@ _BEGINNINGS: Final = (
 _UNREADABLE: Final = b"\xa4code\xabframe_wrong"
 
 
-class RunningTransport(Transport, Receiver, Protocol):
+class RunnableTransport(Transport, InviteeServer, Protocol):
     """A transport that can be run, and that says where it listens."""
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...
@@ -50,7 +50,7 @@ class RunningTransport(Transport, Receiver, Protocol):
     @property
     def gossip(self) -> Gossip | None: ...
 
-    def for_coalition(self, coalition: bytes, handler: Handler) -> RunningTransport:
+    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> RunnableTransport:
         """The transport of another coalition of the same node, with peers of its own. It works while this one runs."""
         ...
 
@@ -60,7 +60,7 @@ def kind_of(request: bytes) -> str:
     return next((kind for start, kind in _BEGINNINGS if request.startswith(start, 1)), UNKNOWN)
 
 
-def watched_handler(handler: Handler, metrics: Metrics, kind: str = "") -> Handler:
+def watched_handler(handler: RequestHandler, metrics: Metrics, kind: str = "") -> RequestHandler:
     """Return a handler that counts the requests that it gets, under `kind` or else by their first bytes."""
 
     async def handle(peer: PeerName, payload: bytes) -> bytes:
@@ -77,10 +77,10 @@ def watched_handler(handler: Handler, metrics: Metrics, kind: str = "") -> Handl
     return handle
 
 
-class WatchedTransport:
+class InstrumentedTransport:
     """A transport that counts the requests to other nodes."""
 
-    def __init__(self, transport: RunningTransport, metrics: Metrics) -> None:
+    def __init__(self, transport: RunnableTransport, metrics: Metrics) -> None:
         self._transport = transport
         self._metrics = metrics
         self.known = 0
@@ -94,8 +94,8 @@ class WatchedTransport:
     def gossip(self) -> Gossip | None:
         return self._transport.gossip
 
-    def for_coalition(self, coalition: bytes, handler: Handler) -> WatchedTransport:
-        return WatchedTransport(self._transport.for_coalition(coalition, handler), self._metrics)
+    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> InstrumentedTransport:
+        return InstrumentedTransport(self._transport.for_coalition(coalition, handler), self._metrics)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         await self._transport.run(task_status=task_status)
@@ -107,7 +107,7 @@ class WatchedTransport:
         answering = self._transport.request_files(peer, payload, timeout_s=timeout_s)
         return await self._counted(payload, answering, FILES)
 
-    def serve_files(self, handler: Handler) -> None:
+    def serve_files(self, handler: RequestHandler) -> None:
         self._transport.serve_files(watched_handler(handler, self._metrics, FILES))
 
     def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
@@ -130,7 +130,7 @@ class WatchedTransport:
     async def receive(
         self,
         guest_key: bytes,
-        handler: GuestHandler,
+        handler: InviteeHandler,
         via: PeerName | None = None,
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,

@@ -60,26 +60,26 @@ PEER_FIELDS: Final = ("peer", "member", "accused")
 
 
 @dataclass(slots=True)
-class _Allowance:
+class _TokenBucket:
     lines: float
     at: float
     dropped: int = 0
 
 
-class LineBound(logging.Filter):
+class RateLimitFilter(logging.Filter):
     """Drops log lines if there are too many of one kind. `dropped` counts them since the process began."""
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         super().__init__()
         self.dropped = 0
         self._monotonic = monotonic
-        self._seen: OrderedDict[tuple[str, str], _Allowance] = OrderedDict()
+        self._seen: OrderedDict[tuple[str, str], _TokenBucket] = OrderedDict()
 
     def filter(self, record: logging.LogRecord) -> bool:
         key = _key(record)
         most, every_s = (PEER_LINES, PEER_LINE_EVERY_S) if key[1] else (EVENT_LINES, EVENT_LINE_EVERY_S)
         now = self._monotonic()
-        held = self._seen.pop(key, None) or _Allowance(most, now)
+        held = self._seen.pop(key, None) or _TokenBucket(most, now)
         self._seen[key] = held
         if len(self._seen) > SEEN_MAX:
             self._seen.popitem(last=False)
@@ -121,10 +121,10 @@ def _say_dropped(record: logging.LogRecord, count: int) -> None:
 def lines_dropped() -> int:
     """Return how many lines this process has dropped. A process has one log, whatever runs in it."""
     filters = (bound for handler in logging.getLogger().handlers for bound in handler.filters)
-    return sum(bound.dropped for bound in filters if isinstance(bound, LineBound))
+    return sum(bound.dropped for bound in filters if isinstance(bound, RateLimitFilter))
 
 
-class RotatedFile(WatchedFileHandler):
+class LogFileHandler(WatchedFileHandler):
     """Appends the log to a file. If somebody renames or removes the file, the next line begins a new one.
 
     Raises:
@@ -141,7 +141,7 @@ class RotatedFile(WatchedFileHandler):
             self.handleError(record)
 
 
-def configure_log(level: LogLevel, to: TextIO | RotatedFile, shape: LogFormat = "auto") -> None:
+def configure_log(level: LogLevel, to: TextIO | LogFileHandler, shape: LogFormat = "auto") -> None:
     """Send the log of the node and of its libraries to a stream or a file.
 
     Args:
@@ -165,9 +165,9 @@ def configure_log(level: LogLevel, to: TextIO | RotatedFile, shape: LogFormat = 
         logger_factory=structlog.stdlib.LoggerFactory(),
         cache_logger_on_first_use=False,
     )
-    handler = to if isinstance(to, RotatedFile) else logging.StreamHandler(to)
-    words = shape == "words" or (shape == "auto" and not isinstance(to, RotatedFile) and to.isatty())
-    handler.addFilter(LineBound())
+    handler = to if isinstance(to, LogFileHandler) else logging.StreamHandler(to)
+    words = shape == "words" or (shape == "auto" and not isinstance(to, LogFileHandler) and to.isatty())
+    handler.addFilter(RateLimitFilter())
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[*common, structlog.processors.format_exc_info],

@@ -24,7 +24,7 @@ _CALL_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.
 _COMMIT_S: Final = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.05, 0.2, 1.0)
 
 
-class Tally:
+class LabeledCounter:
     """A counter with a few labels. `add` takes a value for each, in their order.
 
     It keeps the counter of each combination of values, because looking one up costs as much as counting.
@@ -45,7 +45,7 @@ class Tally:
         child.inc(by)
 
 
-class Level:
+class LabeledGauge:
     """A gauge with one label, whose values are set all at once. Values that are not set again are removed."""
 
     def __init__(self, registry: CollectorRegistry, name: str, text: str, label: str) -> None:
@@ -116,12 +116,12 @@ class Metrics:
         self.problems = self._level("comity_problems")
         self._gauge("comity_info").labels(__version__).set(1)
 
-    def _tally(self, name: str) -> Tally:
-        return Tally(self.registry, name, METRICS[name].meaning, tuple(METRICS[name].labels))
+    def _tally(self, name: str) -> LabeledCounter:
+        return LabeledCounter(self.registry, name, METRICS[name].meaning, tuple(METRICS[name].labels))
 
-    def _level(self, name: str) -> Level:
+    def _level(self, name: str) -> LabeledGauge:
         (label,) = METRICS[name].labels
-        return Level(self.registry, name, METRICS[name].meaning, label)
+        return LabeledGauge(self.registry, name, METRICS[name].meaning, label)
 
     def _counter(self, name: str) -> Counter:
         return Counter(name, METRICS[name].meaning, registry=self.registry)

@@ -18,7 +18,7 @@ from comity.node.client.responses import LogStatus
 from comity.node.coalition.expiring_items import credential_ends
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.peers import PeerConnection
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.held_run_lookup import held_runs
 from comity.node.telemetry.log_lines import lines_dropped
 from comity.node.telemetry.metrics import OTHER, Metrics
@@ -38,7 +38,7 @@ _SUFFIXES: Final = ("", "-wal", "-shm")
 
 
 @dataclass(frozen=True, slots=True)
-class _Standing:
+class _CoalitionSnapshot:
     """The part of the node's state that only the worker's thread may read."""
 
     members: dict[str, int]
@@ -58,7 +58,7 @@ class _Standing:
     problems: Counter[str]
 
 
-class Facts:
+class MetricsExporter:
     """The metrics of one node, as text.
 
     Args:
@@ -71,12 +71,12 @@ class Facts:
     def __init__(
         self,
         metrics: Metrics,
-        service: Service,
+        service: CoalitionService,
         *,
         stores: Callable[[], Iterable[Path]],
         queue: Callable[[], int],
         known: Callable[[], int],
-        seen: Callable[[Service], Mapping[str, PeerConnection]] = lambda _: {},
+        seen: Callable[[CoalitionService], Mapping[str, PeerConnection]] = lambda _: {},
     ) -> None:
         self._metrics = metrics
         self._service = service
@@ -119,7 +119,7 @@ class Facts:
                 self._read_at = time.monotonic()
             return self._text
 
-    def _set_gauges(self, parts: list[_Standing], queue: int) -> None:
+    def _set_gauges(self, parts: list[_CoalitionSnapshot], queue: int) -> None:
         """Set the series over all coalitions: the sum of what is counted, and otherwise the worst value."""
         metrics, core = self._metrics, self._service.core
         metrics.queue.set(queue)
@@ -174,7 +174,9 @@ def _disk_space(store: Path) -> tuple[int, int]:
     return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
 
-def _standings(first: Service, seen: Mapping[Service, Mapping[str, PeerConnection]]) -> list[_Standing]:
+def _standings(
+    first: CoalitionService, seen: Mapping[CoalitionService, Mapping[str, PeerConnection]]
+) -> list[_CoalitionSnapshot]:
     services = map(first.of, first.core.coalitions.present())
     return [_standing(service, seen.get(service, {})) for service in services]
 
@@ -184,7 +186,7 @@ def _least(values: Iterable[dict[str, int]]) -> dict[str, int]:
     return dict(sorted((pair for by_key in values for pair in by_key.items()), reverse=True))
 
 
-def _standing(service: Service, seen: Mapping[str, PeerConnection]) -> _Standing:
+def _standing(service: CoalitionService, seen: Mapping[str, PeerConnection]) -> _CoalitionSnapshot:
     core = service.core
     epoch, now, own = core.holdings.epoch, core.clock.now(), core.identity.member
     reachable = service.connected() | {own}
@@ -194,7 +196,7 @@ def _standing(service: Service, seen: Mapping[str, PeerConnection]) -> _Standing
     has_quorum = len(reachable & voting_members(core)) >= epoch.quorum and not undecidable(core, met)
     # A held run may have had several intents, or have none.
     since = [*(tracked.intent.header.at for tracked in open_ones), *(run.since for run in held_runs(core))]
-    return _Standing(
+    return _CoalitionSnapshot(
         members={name: name in reachable for name in epoch.members},
         read_at={name: service.read_to_end.get(name, 0) for name in epoch.members if name != own},
         has_quorum=has_quorum and not core.coalitions.out,

@@ -28,7 +28,7 @@ MORE_TIME_S: Final = 180
 """Seconds that a start may take after its last progress. The unit gives a start without progress as many."""
 
 
-class Readiness:
+class SystemdNotifier:
     """The connection to the service manager, if there is one.
 
     Args:
@@ -41,7 +41,7 @@ class Readiness:
         self._watchdog_s = watchdog_s
 
     @classmethod
-    def of_environment(cls, environment: Mapping[str, str]) -> Readiness:
+    def of_environment(cls, environment: Mapping[str, str]) -> SystemdNotifier:
         """Read the manager's socket and timeout from environment variables.
 
         Raises:

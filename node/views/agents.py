@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from comity.attestation.state_machines.supporting_records import chain_of
 from comity.node.client.agent_schemas import AgentCall, AgentCredential, AgentDetails, AgentSummary
-from comity.node.client.list_filters import Selection
-from comity.node.client.problems import Refused, first_of
+from comity.node.client.list_filters import ListFilter
+from comity.node.client.problems import RequestRefusedError, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.agents import (
     read_and_write_patterns,
@@ -81,7 +81,7 @@ def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSumm
     if len(fitting) != 1:
         known = first_of([agent["agent"] for agent in fitting or listed]) or "none"
         count = "more than one" if fitting else "no"
-        raise Refused(
+        raise RequestRefusedError(
             "not_found",
             f"Cannot identify the agent {name!r:.80}, because {count} agent has that name. Choose from:"
             f" {known}.",
@@ -102,7 +102,7 @@ def details(
     summary = agent_named(agents(core), name, core.identity.member)
     requests = requests_of(core)
     calls = requests.of_agent(summary["agent"], limit + 1, before, since)
-    wanted = Selection(since=since, person=summary["agent"], member=summary["member"], limit=limit)
+    wanted = ListFilter(since=since, person=summary["agent"], member=summary["member"], limit=limit)
     intents: list[Any] = [
         row
         for coalition in (() if before else core.coalitions.present())

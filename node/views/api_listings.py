@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.node.client.list_filters import Listed, Selection
-from comity.node.client.responses import IntentStanding
+from comity.node.client.list_filters import ListFilter, ListPage
+from comity.node.client.responses import IntentStatus
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state import revocations as taken_back
 from comity.node.derived_state.approvers import approvals_of, credential_of
@@ -26,9 +26,9 @@ from comity.node.views import lineage as ancestry
 from comity.node.views import node_state as views
 from comity.node.views import owner_statements, waiting_list
 from comity.node.views.intents_and_decisions import decision_row, intent_row, outcome_of
-from comity.node.views.paging import Filter, page_of_records, page_of_rows, place_of
+from comity.node.views.paging import ResolvedFilter, page_of_records, page_of_rows, place_of
 from comity.node.views.releases import releases as copies_agreed
-from comity.protocol.bodies.execution import Actuation, Intent, Permit, Refusal
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Refusal
 from comity.protocol.serialization.body_decoding import decode_body, decoded
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import pattern_within, sha256
@@ -42,9 +42,9 @@ _OUTCOMES: Final = ("execute", "restrict", "refuse")
 _STATES: Final = ("in force", "not yet", "expired", "revoked", "suspended")
 
 
-def intents(core: CoalitionCore, wanted: Selection) -> Listed:
+def intents(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     """Intents, the newest first."""
-    chosen = Filter.of(core, wanted, (*_OUTCOMES, "defer", *get_args(IntentStanding)))
+    chosen = ResolvedFilter.of(core, wanted, (*_OUTCOMES, "defer", *get_args(IntentStatus)))
 
     def row(record: SignedRecord) -> object:
         if not _may_be_wanted(record, chosen) or (asked := core.holdings.get(record.id, Intent)) is None:
@@ -69,10 +69,10 @@ def _outcome_words(core: CoalitionCore, row: IntentSummary) -> Iterator[str]:
             yield outcome_of(decision.body, intent.body)
 
 
-def decisions(core: CoalitionCore, wanted: Selection) -> Listed:
+def decisions(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     """Permits and refusals, the newest first."""
-    chosen = Filter.of(core, wanted, (*_OUTCOMES, "permitted", "refused"))
-    only_by_record = Selection(wanted.since, wanted.before, member=wanted.member, limit=wanted.limit)
+    chosen = ResolvedFilter.of(core, wanted, (*_OUTCOMES, "permitted", "refused"))
+    only_by_record = ListFilter(wanted.since, wanted.before, member=wanted.member, limit=wanted.limit)
 
     def row(record: SignedRecord) -> object:
         if wanted != only_by_record:
@@ -93,7 +93,7 @@ def decisions(core: CoalitionCore, wanted: Selection) -> Listed:
     return page_of_records(core, ("permit", "refusal"), chosen, row)
 
 
-def _may_be_wanted(intent: SignedRecord, chosen: Filter) -> bool:
+def _may_be_wanted(intent: SignedRecord, chosen: ResolvedFilter) -> bool:
     """Whether an intent is about wanted assets. This reads the record without a check of its signature."""
     if not chosen.pattern:
         return True
@@ -102,7 +102,10 @@ def _may_be_wanted(intent: SignedRecord, chosen: Filter) -> bool:
 
 
 def _was_wanted(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], chosen: Filter, decision: Decision | None = None
+    core: CoalitionCore,
+    intent: VerifiedRecord[Intent],
+    chosen: ResolvedFilter,
+    decision: Decision | None = None,
 ) -> bool:
     """As `_is_wanted`, with the classes that the data had at the time of the decision."""
     then = governance_of(core, intent, decision) if chosen.wanted.data_class else None
@@ -110,7 +113,7 @@ def _was_wanted(
 
 
 def _is_wanted(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], chosen: Filter, governance: Governance | None
+    core: CoalitionCore, intent: VerifiedRecord[Intent], chosen: ResolvedFilter, governance: Governance | None
 ) -> bool:
     """Whether an intent is about data of a wanted class, and of a wanted person: the requester or an approver."""
     if chosen.wanted.data_class:
@@ -128,9 +131,9 @@ def _people(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[str
             yield credential.subject
 
 
-def waiting(core: CoalitionCore, wanted: Selection) -> Listed:
+def waiting(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     """Everything that waits, the oldest first."""
-    chosen = Filter.of(core, wanted, ("defer", *sorted(UNDECIDED), SEEN, "unasked"))
+    chosen = ResolvedFilter.of(core, wanted, ("defer", *sorted(UNDECIDED), SEEN, "unasked"))
 
     def is_wanted(row: Any) -> bool:
         record = core.holdings.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None
@@ -147,7 +150,7 @@ def waiting(core: CoalitionCore, wanted: Selection) -> Listed:
 
     rows = [row for row in waiting_list.everything(core) if is_wanted(row)]
     page = page_of_rows(rows, _place_of_waiting, lambda row: str(row["member"]), chosen)
-    return Listed(waiting_list.with_differing_inputs(core, page.rows[::-1]), page.next)
+    return ListPage(waiting_list.with_differing_inputs(core, page.rows[::-1]), page.next)
 
 
 def _classes_of_row(core: CoalitionCore, row: Any) -> Iterator[str]:
@@ -162,9 +165,9 @@ def _place_of_waiting(row: Any) -> tuple[int, str]:
     return place_of(row["at"], named or sha256(f"{row['run']} {row['step']}".encode()).hex())
 
 
-def revocations(core: CoalitionCore, wanted: Selection) -> Listed:
+def revocations(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     """Revocations and suspensions, the newest first."""
-    chosen = Filter.of(core, wanted, ("revocation", "suspension"))
+    chosen = ResolvedFilter.of(core, wanted, ("revocation", "suspension"))
     records = [
         record
         for kind in ("revocation", "suspension")
@@ -174,14 +177,14 @@ def revocations(core: CoalitionCore, wanted: Selection) -> Listed:
         and (not (wanted.person or wanted.asset or wanted.data_class) or _is_about(core, record, chosen))
     ]
     page = _record_page(records, chosen)
-    return Listed([taken_back.row_of(core, record) for record in page.rows], page.next)
+    return ListPage([taken_back.row_of(core, record) for record in page.rows], page.next)
 
 
-def _record_page(records: Iterable[AnyRecord], chosen: Filter) -> Listed:
+def _record_page(records: Iterable[AnyRecord], chosen: ResolvedFilter) -> ListPage:
     return page_of_rows(records, lambda r: place_of(r.header.at, r.id.hex()), lambda r: r.member, chosen)
 
 
-def _is_about(core: CoalitionCore, revocation: AnyRecord, chosen: Filter) -> bool:
+def _is_about(core: CoalitionCore, revocation: AnyRecord, chosen: ResolvedFilter) -> bool:
     """Whether a revocation names a record about the wanted person, assets and class of authority."""
     for subject in revocation.header.subject:
         held = core.holdings.get(subject)
@@ -196,9 +199,9 @@ def _is_about(core: CoalitionCore, revocation: AnyRecord, chosen: Filter) -> boo
     return False
 
 
-def credentials(core: CoalitionCore, wanted: Selection) -> Listed:
+def credentials(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     """Credentials, this organization's first. For a page, or for some time, the last that began are first."""
-    chosen = Filter.of(core, wanted, (*_STATES, "replaced", "void"))
+    chosen = ResolvedFilter.of(core, wanted, (*_STATES, "replaced", "void"))
     rows: list[Any] = [
         row
         for row in views.credentials(core)
@@ -211,9 +214,9 @@ def credentials(core: CoalitionCore, wanted: Selection) -> Listed:
     return _all_or_page(rows, lambda row: place_of(row["not_before"], row["credential"]), "member", chosen)
 
 
-def transitions(core: CoalitionCore, wanted: Selection) -> Listed:
+def transitions(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     """Statements of owners about their data, in the order of `credentials`."""
-    chosen = Filter.of(core, wanted, _STATES)
+    chosen = ResolvedFilter.of(core, wanted, _STATES)
     rows: list[Any] = [
         row
         for row in owner_statements.transitions(core)
@@ -235,9 +238,9 @@ def _classes_below(core: CoalitionCore, pattern: str, since: int) -> Iterator[st
         yield from (rule.data_class for rule in (*rules, *([first] if first is not None else [])))
 
 
-def releases(core: CoalitionCore, wanted: Selection) -> Listed:
+def releases(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     """Agreements to copies for partners, and the copies that wait for one, by asset. A page has the newest first."""
-    chosen = Filter.of(core, wanted, ("approved", "waiting", "declined", "outdated"))
+    chosen = ResolvedFilter.of(core, wanted, ("approved", "waiting", "declined", "outdated"))
     rows: list[Any] = [
         row
         for row in copies_agreed(core)
@@ -257,25 +260,27 @@ def releases(core: CoalitionCore, wanted: Selection) -> Listed:
 
 
 def _all_or_page(
-    rows: list[Any], place: Callable[[Any], tuple[int, str]], member: str, chosen: Filter
-) -> Listed:
+    rows: list[Any], place: Callable[[Any], tuple[int, str]], member: str, chosen: ResolvedFilter
+) -> ListPage:
     """All entries in their own order; or, if a time or a number is chosen, a page with the newest first."""
     if not (chosen.wanted.since or chosen.wanted.before or chosen.wanted.limit):
-        return Listed(rows)
+        return ListPage(rows)
     return page_of_rows(rows, place, lambda row: str(row[member]), chosen)
 
 
-def lineage(core: CoalitionCore, target: bytes, wanted: Selection) -> Lineage:
+def lineage(core: CoalitionCore, target: bytes, wanted: ListFilter) -> Lineage:
     """The lineage of a version. If the reader chooses versions, a page of them, the newest first.
 
     Raises:
         Refused: as `ancestry.lineage`, or `form_invalid`.
     """
-    if wanted == Selection():
+    if wanted == ListFilter():
         return ancestry.lineage(core, target)
-    chosen = Filter.of(core, wanted, ("promoted", "quarantined", "rolled_back", "execute", "restrict"))
+    chosen = ResolvedFilter.of(
+        core, wanted, ("promoted", "quarantined", "rolled_back", "execute", "restrict")
+    )
 
-    def is_wanted(version: VerifiedRecord[Actuation]) -> bool:
+    def is_wanted(version: VerifiedRecord[MaterializationRecord]) -> bool:
         holder = core.coalitions.holder(version.id, core)
         state, intent = version.header.governance, holder.holdings.get(version.body.intent, Intent)
         if not (

@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from comity.attestation.authority.credentials import Chain
+from comity.attestation.authority.credentials import CredentialChain
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import EVERY, classes_given, plain_keys, unpacked
 from comity.node.client.audit_mode_file import EVERYTHING
 from comity.node.client.local_node import REALM as LOCAL_REALM
-from comity.node.client.problems import Refused, format_clause
+from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.coalition.unclassified_columns import classes_end, names_classed, unclassed_columns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
@@ -21,7 +21,7 @@ from comity.node.derived_state.audit_mode_outcomes import (
     ALIVE,
     GAP,
     UNGOVERNED,
-    Seen,
+    AuditModeOutcome,
     policy_in_force,
     seen_in,
     state_foreseen,
@@ -32,7 +32,7 @@ from comity.node.messages.catalog import page_for
 from comity.node.messages.escaping import word
 from comity.node.messages.reason_text import with_columns
 from comity.node.messages.remedies import completed
-from comity.node.store.rows import Observation
+from comity.node.store.rows import ObservationRow
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.column_classes import keys_of
 from comity.protocol.errors import ConfigError
@@ -40,7 +40,7 @@ from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.name_escaping import column_spelled, whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_responses import LeftOpen, ObservationEntry, ObservationReport
+    from comity.node.client.governance_responses import AuditModeEntry, AuditModeReport, ClassificationGap
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
 """The outcomes in the order in which the report lists them: the worst first."""
@@ -48,7 +48,7 @@ _SAME_STEP: Final = "it is an input of the same step"
 _PASSES: Final = frozenset({"execute", "restrict"})
 
 
-def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> ObservationReport:
+def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> AuditModeReport:
     """How the steps of assets under observation would have been decided, by asset and reason.
 
     Args:
@@ -62,7 +62,7 @@ def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> Observatio
         member, domains = core.identity.member, core.coalitions.domains()
         wanted = whole_pattern(pattern or EVERYTHING, member=member, domains=domains, of_everybody=True)
     except ConfigError as exc:
-        raise Refused("form_invalid", str(exc), 422) from exc
+        raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     rows = core.store.observations()
     newest = _newest_reasons(core, rows)
     asked = [row for row in rows if row.asset and row.updated >= since and pattern_matches(wanted, row.asset)]
@@ -86,7 +86,9 @@ def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> Observatio
     }
 
 
-def _left_open(core: CoalitionCore, assets: Iterable[str], newest: Newest) -> Iterator[LeftOpen]:
+def _left_open(
+    core: CoalitionCore, assets: Iterable[str], newest: LatestReasons
+) -> Iterator[ClassificationGap]:
     """The columns of these assets that no class reaches, and the assets at which classes end."""
     governance = core.holdings.governance()
     if governance is None:
@@ -102,7 +104,7 @@ def _left_open(core: CoalitionCore, assets: Iterable[str], newest: Newest) -> It
 
 
 def _contacts_without_class(
-    core: CoalitionCore, governance: Governance, asset: str, seen: Seen
+    core: CoalitionCore, governance: Governance, asset: str, seen: AuditModeOutcome
 ) -> dict[str, str]:
     """The columns whose values look personal, and that neither have a class nor are called plain."""
     if not seen.contacts:
@@ -118,13 +120,13 @@ def _contacts_without_class(
     }
 
 
-Newest: TypeAlias = Mapping[str, list[Seen]]
+LatestReasons: TypeAlias = Mapping[str, list[AuditModeOutcome]]
 """By asset that is not enforced: the reasons of its newest run."""
 
 
-def _newest_reasons(core: CoalitionCore, rows: Iterable[Observation]) -> Newest:
+def _newest_reasons(core: CoalitionCore, rows: Iterable[ObservationRow]) -> LatestReasons:
     governance, observed = core.holdings.governance(), core.read_audit_mode()
-    by_asset: dict[str, list[Seen]] = {}
+    by_asset: dict[str, list[AuditModeOutcome]] = {}
     for row in rows:
         is_enforced = (
             governance is not None and governance.governs(row.asset) and not observed.covers(row.asset)
@@ -137,14 +139,14 @@ def _newest_reasons(core: CoalitionCore, rows: Iterable[Observation]) -> Newest:
     }
 
 
-def _is_ungoverned(core: CoalitionCore, asset: str, newest: Newest) -> bool:
+def _is_ungoverned(core: CoalitionCore, asset: str, newest: LatestReasons) -> bool:
     """Whether no policy covers an asset, nor did one cover an input of its newest run."""
     governance = core.holdings.governance()
     is_named = governance is not None and governance.governs(asset)
     return not is_named and all(seen.outcome == UNGOVERNED for seen in newest[asset])
 
 
-def _readers_by_asset(newest: Newest) -> dict[str, list[str]]:
+def _readers_by_asset(newest: LatestReasons) -> dict[str, list[str]]:
     """By asset: the assets whose newest run read it."""
     readers: defaultdict[str, set[str]] = defaultdict(set)
     for asset, listed in newest.items():
@@ -153,13 +155,17 @@ def _readers_by_asset(newest: Newest) -> dict[str, list[str]]:
     return {name: sorted(assets) for name, assets in readers.items()}
 
 
-def _order(row: Observation) -> tuple[str, int]:
+def _order(row: ObservationRow) -> tuple[str, int]:
     return row.asset, _ORDER.index(seen_in(row).outcome)
 
 
 def _entry(
-    core: CoalitionCore, row: Observation, newest: Newest, readers: Mapping[str, list[str]], policy: str
-) -> ObservationEntry:
+    core: CoalitionCore,
+    row: ObservationRow,
+    newest: LatestReasons,
+    readers: Mapping[str, list[str]],
+    policy: str,
+) -> AuditModeEntry:
     seen = seen_in(row)
     in_newest = seen in newest[row.asset]
     outdated = seen.policy != policy
@@ -188,7 +194,9 @@ def _entry(
     }
 
 
-def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+def _advice(
+    core: CoalitionCore, asset: str, seen: AuditModeOutcome, newest: LatestReasons
+) -> tuple[str, str]:
     """The next thing to do about a reason, and the command for it if there is one."""
     if usual_realm(core) == LOCAL_REALM:
         # Its rules are files of the project. Without them it has everything under observation.
@@ -225,7 +233,9 @@ def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tupl
     return page.how, next(iter(commands), "")
 
 
-def _enforcing_advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+def _enforcing_advice(
+    core: CoalitionCore, asset: str, seen: AuditModeOutcome, newest: LatestReasons
+) -> tuple[str, str]:
     """How to enforce an asset. Its inputs come first, because only enforced steps make versions with lineage."""
     first, why = _first_to_enforce(core, asset, seen, newest)
     if first == asset and (lacking := _without_lineage(core, seen)):
@@ -244,7 +254,9 @@ def _enforcing_advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newes
     return advice, f"comity observe end {word(named_here(core, first))}"
 
 
-def _first_to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+def _first_to_enforce(
+    core: CoalitionCore, asset: str, seen: AuditModeOutcome, newest: LatestReasons
+) -> tuple[str, str]:
     """The first asset under observation on the way to this one, and why it comes first.
 
     It is the asset itself if its inputs are enforced. A step is enforced as a whole. So its inputs come first also for
@@ -261,7 +273,7 @@ def _first_to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newes
     return asset, why
 
 
-def _adopting_advice(core: CoalitionCore, asset: str, seen: Seen) -> tuple[str, str]:
+def _adopting_advice(core: CoalitionCore, asset: str, seen: AuditModeOutcome) -> tuple[str, str]:
     """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
     named = named_here(core, asset)
     if core.read_audit_mode().covers(asset):
@@ -280,7 +292,7 @@ def _adopting_advice(core: CoalitionCore, asset: str, seen: Seen) -> tuple[str, 
     )
 
 
-def _without_lineage(core: CoalitionCore, seen: Seen) -> str:
+def _without_lineage(core: CoalitionCore, seen: AuditModeOutcome) -> str:
     """An input that was under observation, is enforced now, and has no version with lineage yet; empty if none is."""
     realm = usual_realm(core)
     lacking = (name for name in seen.inputs if not standing_heads(core, name, realm=realm))
@@ -289,4 +301,4 @@ def _without_lineage(core: CoalitionCore, seen: Seen) -> str:
 
 def _class_has_holder(core: CoalitionCore, name: str) -> bool:
     held = (r for r in core.holdings.every(Credential) if name in classes_held(core, r.body.classes))
-    return any(isinstance(chain_now(core, record.id), Chain) for record in held)
+    return any(isinstance(chain_now(core, record.id), CredentialChain) for record in held)

@@ -9,16 +9,16 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Final, TypeAlias
 
-from comity.attestation.authority.credentials import Chain
-from comity.node.client.code_schemas import CodeForm, CodeLook, CodeStatement
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.step_schemas import TermForm
+from comity.attestation.authority.credentials import CredentialChain
+from comity.node.client.code_schemas import AssetCodeDetails, CodeRequest, CodeStatement
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.code_file_lists import files_in, keep_sources, lists_given, lists_kept
 from comity.node.core.code_statements import statements_for
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, governance_in
 from comity.node.derived_state.code_reviews import (
-    Code,
+    CodeReviewState,
     chain_now,
     changes_in,
     changes_text,
@@ -41,11 +41,11 @@ RECENT_MAX: Final = 64
 STATEMENTS_LISTED_MAX: Final = 1_000
 """Statements in a list, the newest. With 64 digests each, they are a third of the longest answer."""
 
-_Known: TypeAlias = Callable[[str], set[str]]
-_Waiting: TypeAlias = tuple[VerifiedRecord[Intent], bytes, TermForm]
+_AssetLister: TypeAlias = Callable[[str], set[str]]
+_PendingReview: TypeAlias = tuple[VerifiedRecord[Intent], bytes, CodedReason]
 
 
-def _assets(core: CoalitionCore, form: CodeForm, known: _Known) -> dict[str, str]:
+def _assets(core: CoalitionCore, form: CodeRequest, known: _AssetLister) -> dict[str, str]:
     """The whole id for each name in the form's sources. Under a pattern, a name may lack its prefix."""
     ids: dict[str, str] = {}
     for name in form.sources.assets:
@@ -68,14 +68,14 @@ def _known_assets(core: CoalitionCore, domain: str) -> set[str]:
     return recent.union(assets_below(core.store, domain, core.coalition))
 
 
-def keep_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
+def keep_code(core: CoalitionCore, form: CodeRequest) -> list[AssetCodeDetails]:
     """Keep the lists of a checkout, and answer as `look_at_code` does."""
     looks = look_at_code(core, form)
     keep_sources(core, form.sources, _assets(core, form, cache(partial(_known_assets, core))))
     return looks
 
 
-def look_at_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
+def look_at_code(core: CoalitionCore, form: CodeRequest) -> list[AssetCodeDetails]:
     """The code of each asset of a form, in its order.
 
     Raises:
@@ -84,23 +84,31 @@ def look_at_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
     known = cache(partial(_known_assets, core))
     assets = _assets(core, form, known)
     digests, lists = form.sources.digests(assets), lists_given(form.sources)
-    codes = [Code(core, asset, digests.get(name), given=lists[name]) for name, asset in assets.items()]
+    codes = [
+        CodeReviewState(core, asset, digests.get(name), given=lists[name]) for name, asset in assets.items()
+    ]
     if form.intent:
         intent = core.holdings.get(id_in_form(form.intent, "intent"), Intent)
         if intent is None:
-            raise Refused("not_found", f"This node has no intent with the ID {form.intent[:16]}.", 404)
+            raise RequestRefusedError(
+                "not_found", f"This node has no intent with the ID {form.intent[:16]}.", 404
+            )
         sources = {group.asset: group.source for group in intent.body.classes}
-        codes += [Code(core, asset, source, intent) for asset, source in sources.items()]
+        codes += [CodeReviewState(core, asset, source, intent) for asset, source in sources.items()]
     chain = chain_now(core, id_in_form(form.credential, "credential")) if form.credential else ""
     if form.credential and core.holdings.edition < Edition.FOURTH:
         chain = f"the coalition {core.name} does not support code reviews yet; run `comity coalition upgrade`"
-    lacking: dict[bytes, dict[str, list[_Waiting]]] = {}
+    lacking: dict[bytes, dict[str, list[_PendingReview]]] = {}
     return [_look(code, chain, form.claim, lacking, known) for code in codes]
 
 
 def _look(
-    code: Code, chain: Chain | str, claim: str, lacking: dict[bytes, dict[str, list[_Waiting]]], known: _Known
-) -> CodeLook:
+    code: CodeReviewState,
+    chain: CredentialChain | str,
+    claim: str,
+    lacking: dict[bytes, dict[str, list[_PendingReview]]],
+    known: _AssetLister,
+) -> AssetCodeDetails:
     """Look at one asset. `lacking` collects the outputs that wait for a review, by intent and asset."""
     core, asset = code.core, code.asset
     asked = core.store.asking(core.coalition, asset=asset, limit=REQUESTS_MAX)
@@ -111,11 +119,13 @@ def _look(
                 of_intent.setdefault(group.asset, []).append((intent, group.source or b"", need))
     waiting = [entry for intent in asked for entry in lacking.get(intent, {}).get(asset, ())]
     same = [
-        (Code(core, asset, source, intent), need) for intent, source, need in waiting if source == code.source
+        (CodeReviewState(core, asset, source, intent), need)
+        for intent, source, need in waiting
+        if source == code.source
     ]
     problem = chain if isinstance(chain, str) else code.problem(chain, claim)
     note = ""
-    if isinstance(chain, Chain) and claim == REVIEWED and same and not problem:
+    if isinstance(chain, CredentialChain) and claim == REVIEWED and same and not problem:
         # A review that does not help a preview still counts in the environments of its credential.
         realms = {intent.header.realm for intent, source, _ in waiting if source == code.source}
         if beyond := {

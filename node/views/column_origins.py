@@ -6,13 +6,13 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from comity.attestation.evaluation.claims import PermittedClass, permitted_classes, read_version
+from comity.attestation.evaluation.claims import PermittedGroup, permitted_classes, read_version
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import Label, labels_of, listing
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import state_of
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
 from comity.protocol.decision_inputs.column_classes import PLAIN, column_key, stems
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.name_escaping import column_as_written
@@ -30,7 +30,7 @@ def column_origins(
     governance: Governance,
     intent: Intent,
     permit: Permit,
-    output: PermittedClass,
+    output: PermittedGroup,
     column: str,
 ) -> list[ColumnOrigin]:
     """The classes of a column under a permit. The column has the spelling of records."""
@@ -72,7 +72,7 @@ def _is_listed(governance: Governance, asset: str, column: str) -> bool:
     return all(column in names for names in listed)
 
 
-def _direct_labels(governance: Governance, group: ItemClass, column: str) -> set[Label]:
+def _direct_labels(governance: Governance, group: PartitionGroup, column: str) -> set[Label]:
     """The classes that a policy or the definition gives to a column in this asset."""
     key = column_key(column)
     noted = {name for note in group.column_notes if column_key(note.name) == key for name in note.classes}
@@ -80,7 +80,7 @@ def _direct_labels(governance: Governance, group: ItemClass, column: str) -> set
     return listed | {(name, group.asset) for name in noted - {PLAIN}}
 
 
-def _sources(group: ItemClass, names: Iterable[str]) -> frozenset[str]:
+def _sources(group: PartitionGroup, names: Iterable[str]) -> frozenset[str]:
     """The names that some columns of an output may have in its inputs."""
     variants = {variant for name in names for variant in (name, *stems(name))}
     keys = set(map(column_key, variants))
@@ -90,14 +90,17 @@ def _sources(group: ItemClass, names: Iterable[str]) -> frozenset[str]:
 def _input_labels(
     core: CoalitionCore,
     governance: Governance,
-    outputs: list[PermittedClass],
-    output: PermittedClass,
+    outputs: list[PermittedGroup],
+    output: PermittedGroup,
     column: str,
 ) -> set[Label]:
     if governance.edition < Edition.THIRD:
         return set()
     states = [
-        *(version.header.governance for version in core.holdings.get_all(output.inputs(), Actuation)),
+        *(
+            version.header.governance
+            for version in core.holdings.get_all(output.inputs(), MaterializationRecord)
+        ),
         *(crossing.state for crossing in output.group.crossings),
         *(parent.claim.state for parent in outputs if parent.claim.index in output.group.parents),
     ]
@@ -107,7 +110,7 @@ def _input_labels(
 
 
 def _first_columns(
-    core: CoalitionCore, governance: Governance, group: ItemClass, column: str
+    core: CoalitionCore, governance: Governance, group: PartitionGroup, column: str
 ) -> dict[Label, str]:
     """The column in which each class was given, as far as this node holds the versions in between."""
     first = dict.fromkeys(_direct_labels(governance, group, column), column)
@@ -118,7 +121,7 @@ def _first_columns(
         if not todo:
             break
         version, names = todo.popleft()
-        record = core.holdings.get(version, Actuation)
+        record = core.holdings.get(version, MaterializationRecord)
         read = read_version(record.body, core.holdings.get) if record is not None else None
         if record is None or read is None:
             continue

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.store.queries import assets_below, heads_by_asset
 from comity.node.store.rows import QUERY_ROWS_MAX
@@ -17,13 +17,13 @@ from comity.node.views.node_state import credentials
 from comity.protocol.serialization.envelope import SignedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_responses import Departure
+    from comity.node.client.governance_responses import DepartureImpact
 
 LISTED_MAX: Final = 8
 """Assets that the answer names."""
 
 
-def departure(core: CoalitionCore, member: str) -> Departure:
+def departure(core: CoalitionCore, member: str) -> DepartureImpact:
     """List everything that ends or cannot be used any more when a member has left.
 
     Raises:
@@ -31,7 +31,7 @@ def departure(core: CoalitionCore, member: str) -> Departure:
     """
     epoch, coalition = core.holdings.epoch, core.coalition
     if member not in epoch.members:
-        raise Refused(
+        raise RequestRefusedError(
             "not_found",
             f"{member} is not a member of the coalition as of epoch {epoch.number}.",
             404,

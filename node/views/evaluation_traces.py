@@ -13,40 +13,40 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from comity.attestation.authority.credentials import Chain, links_from, read_chain, ticket_for
+from comity.attestation.authority.credentials import CredentialChain, links_from, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
 from comity.attestation.bundles.offline import case_of, differences
 from comity.attestation.evaluation.adverse import AdverseEffects, weigh_adverse
 from comity.attestation.evaluation.approvals import approvals_for
 from comity.attestation.evaluation.claims import columns_within
 from comity.attestation.evaluation.evaluation_context import (
-    BundleWorking,
-    Case,
-    ClassWorking,
-    Fault,
-    Judgement,
+    Evaluation,
+    EvaluationContext,
+    EvaluationFault,
+    GroupTrace,
+    PolicyTrace,
 )
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.evaluation.evidence import appraise
-from comity.attestation.evaluation.lineage import Certificates, read_input
+from comity.attestation.evaluation.lineage import PermitCheckCache, read_input
 from comity.attestation.evaluation.owners import transitions_for
 from comity.attestation.state_machines.supporting_records import authorities
 from comity.attestation.state_machines.voter import vote_body
 from comity.node.client.json_values import plain, plain_term
-from comity.node.client.problems import Refused, not_found
+from comity.node.client.problems import RequestRefusedError, not_found
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.code_reviews import statement_row
 from comity.node.derived_state.intent_status import newest_decision
 from comity.node.messages.coded_reasons import cause_form, need_form, obligation_form
 from comity.node.views.intent_evidence import lines_shown
 from comity.protocol.bodies.execution import (
-    Ask,
     Attestation,
     Intent,
-    ItemClass,
     LaunchTicket,
     Observation,
+    PartitionGroup,
     Vote,
+    VoteRequest,
 )
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Outcome, indices_of
@@ -57,22 +57,22 @@ if TYPE_CHECKING:
     from comity.node.client.explanation_responses import (
         AppliedPolicy,
         AppliedTransition,
-        ComputedWorking,
+        ComputedTrace,
         CredentialLink,
-        JudgedClass,
-        JudgedInput,
-        JudgedOutcome,
-        JudgedWeight,
-        JudgementWithoutAdverse,
+        EvaluatedAsset,
+        EvaluatedInput,
+        EvaluatedOutcome,
+        EvaluatedWeight,
+        EvaluationFinding,
         MissingRecord,
-        ReasonedTerm,
+        OutcomeWithoutAdverse,
+        TraceAdverseRecords,
+        TraceApproval,
+        TraceAuthority,
+        TraceEvidence,
         UsedTicket,
         VoteComparison,
-        VoteWorking,
-        WorkingAdverse,
-        WorkingApproval,
-        WorkingAuthority,
-        WorkingEvidence,
+        VoteTrace,
     )
 
 VoteRecord: TypeAlias = VerifiedRecord[Vote]
@@ -82,7 +82,7 @@ MISSING_NAMED_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class VotingRound:
     """The votes on one ask.
 
     Attributes:
@@ -97,7 +97,7 @@ class Round:
     lost: tuple[bytes, ...] = ()
 
 
-def round_of(core: CoalitionCore, named: bytes) -> Round:
+def round_of(core: CoalitionCore, named: bytes) -> VotingRound:
     """The votes of a decision, or of an intent's newest decision or ask; or one vote.
 
     Raises:
@@ -109,15 +109,15 @@ def round_of(core: CoalitionCore, named: bytes) -> Round:
         body = decision.body
         lost = tuple(i for i in body.votes if core.holdings.get(i, Vote) is None)
         votes = core.holdings.get_all(body.votes, Vote)
-        return Round(body.intent, decision.id, _grouped(votes), lost)
+        return VotingRound(body.intent, decision.id, _grouped(votes), lost)
     if is_a(record, Vote):
-        return Round(record.body.intent, None, ((record.id,),))
+        return VotingRound(record.body.intent, None, ((record.id,),))
     if is_a(record, Intent):
         votes = only(Vote, core.holdings.about(named))
         newest = max((vote.body.t for vote in votes), default=0)
         groups = _grouped(vote for vote in votes if vote.body.t == newest)
         if groups:
-            return Round(named, None, groups)
+            return VotingRound(named, None, groups)
     raise not_found(
         named,
         record.header.kind if record is not None and not is_a(record, Intent) else "",
@@ -141,7 +141,7 @@ def missing_for(core: CoalitionCore, named: bytes) -> tuple[bytes, ...]:
     else:
         try:
             voting = round_of(core, named)
-        except Refused:
+        except RequestRefusedError:
             return ()
         wanted = set(voting.lost)
         for group in voting.groups:
@@ -152,7 +152,7 @@ def missing_for(core: CoalitionCore, named: bytes) -> tuple[bytes, ...]:
 
 def missing_behind(core: CoalitionCore, vote: VoteRecord) -> tuple[bytes, ...]:
     """The ids of missing records that a vote rests on."""
-    ask = core.holdings.get(vote.body.ask, Ask)
+    ask = core.holdings.get(vote.body.ask, VoteRequest)
     if ask is None:
         return (vote.body.ask,)
     intent = core.holdings.get(vote.body.intent, Intent)
@@ -164,11 +164,11 @@ def missing_behind(core: CoalitionCore, vote: VoteRecord) -> tuple[bytes, ...]:
 # One working
 
 
-def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
+def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteTrace:
     """The working of one group of a `Round`: judged again, and compared with each vote."""
     signed = core.holdings.get_all(votes, Vote)
     first = signed[0]
-    shown: VoteWorking = {
+    shown: VoteTrace = {
         "ask": first.body.ask.hex(),
         "t": first.body.t,
         "computed": False,
@@ -192,7 +192,7 @@ def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
         }
         return shown
     judged = judge(case)
-    if isinstance(judged, Fault):
+    if isinstance(judged, EvaluationFault):
         shown["problem"] = {"code": judged.code, "message": judged.detail}
         return shown
     shown["votes"] = [_vote_comparison(vote, differences(case, judged, vote)) for vote in signed]
@@ -215,11 +215,11 @@ def _vote_comparison(vote: VoteRecord, differs: tuple[str, ...] | None) -> VoteC
     }
 
 
-def case_behind(core: CoalitionCore, vote: VoteRecord) -> Case | None:
+def case_behind(core: CoalitionCore, vote: VoteRecord) -> EvaluationContext | None:
     """The case that a vote judged, under the epoch of that time."""
     epoch = core.holdings.epochs.get(vote.body.epoch)
     governance = core.holdings.governance_at(epoch) if epoch is not None else None
-    ask = core.holdings.get(vote.body.ask, Ask)
+    ask = core.holdings.get(vote.body.ask, VoteRequest)
     if governance is None or ask is None:
         return None
     held, _ = relied_on(ask.body, core.holdings.get(vote.body.intent), core.holdings.get)
@@ -232,14 +232,14 @@ def case_behind(core: CoalitionCore, vote: VoteRecord) -> Case | None:
     return case_of(vote, held, governance)
 
 
-def _working(core: CoalitionCore, case: Case, judged: Judgement) -> ComputedWorking:
+def _working(core: CoalitionCore, case: EvaluationContext, judged: Evaluation) -> ComputedTrace:
     adverse = weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
     counted = {i: r for i, r in {**case.relied, **adverse.added}.items() if i not in adverse.struck}
     # The same case without adverse records.
     alone = judge(replace(case, candidates=())) if adverse.counts() else judged
     # The body of the vote. It shortens the judgement if that is too long for a vote.
     body = vote_body(case, judged)
-    without = alone.working.classes if isinstance(alone, Judgement) else judged.working.classes
+    without = alone.working.classes if isinstance(alone, Evaluation) else judged.working.classes
     return {
         "epoch": case.governance.epoch.number,
         "engine": case.governance.engine.hex(),
@@ -261,10 +261,12 @@ def _working(core: CoalitionCore, case: Case, judged: Judgement) -> ComputedWork
 # Authority, evidence, approvals and adverse records
 
 
-def _authority(case: Case, counted: Mapping[bytes, AnyRecord], adverse: AdverseEffects) -> WorkingAuthority:
+def _authority(
+    case: EvaluationContext, counted: Mapping[bytes, AnyRecord], adverse: AdverseEffects
+) -> TraceAuthority:
     governance, t = case.governance, case.ask.body.t
     chain = read_chain(case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t)
-    asked = ticket_for(case.intent, chain, counted, t) if isinstance(chain, Chain) else None
+    asked = ticket_for(case.intent, chain, counted, t) if isinstance(chain, CredentialChain) else None
     problem = chain if isinstance(chain, Finding) else asked if isinstance(asked, Finding) else None
     return {
         "requester": case.intent.body.requester,
@@ -295,7 +297,7 @@ def _ticket(ticket: VerifiedRecord[LaunchTicket]) -> UsedTicket:
     return {"ticket": ticket.id.hex(), "member": ticket.member, "not_after": ticket.body.not_after}
 
 
-def _evidence(case: Case, counted: Mapping[bytes, AnyRecord]) -> WorkingEvidence:
+def _evidence(case: EvaluationContext, counted: Mapping[bytes, AnyRecord]) -> TraceEvidence:
     appraisal, spliced = appraise(
         case.intent, counted, case.governance.epoch, case.ask.body.t, case.governance.edition
     )
@@ -314,7 +316,7 @@ def _evidence(case: Case, counted: Mapping[bytes, AnyRecord]) -> WorkingEvidence
     }
 
 
-def _approvals(case: Case, counted: Mapping[bytes, AnyRecord]) -> list[WorkingApproval]:
+def _approvals(case: EvaluationContext, counted: Mapping[bytes, AnyRecord]) -> list[TraceApproval]:
     """Every approval that the ask names, with its authority classes, or why it does not count."""
     governance, t = case.governance, case.ask.body.t
     chain = read_chain(case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t)
@@ -322,7 +324,7 @@ def _approvals(case: Case, counted: Mapping[bytes, AnyRecord]) -> list[WorkingAp
         return []
     approvals = {i: r for i, r in counted.items() if is_a(r, Observation) and r.body.claim == "approval"}
     others = {i: r for i, r in counted.items() if i not in approvals}
-    rows: list[WorkingApproval] = []
+    rows: list[TraceApproval] = []
     for record_id in sorted(approvals):
         alone: dict[bytes, AnyRecord] = {**others, record_id: approvals[record_id]}
         classes, notes = approvals_for(case.intent, chain, alone, governance.epoch, governance.taxonomy, t)
@@ -340,7 +342,7 @@ def _approvals(case: Case, counted: Mapping[bytes, AnyRecord]) -> list[WorkingAp
     return rows
 
 
-def _adverse(case: Case, adverse: AdverseEffects) -> WorkingAdverse:
+def _adverse(case: EvaluationContext, adverse: AdverseEffects) -> TraceAdverseRecords:
     held = {record.id: record for record in case.candidates}
     return {
         "records": [
@@ -358,7 +360,7 @@ def _adverse(case: Case, adverse: AdverseEffects) -> WorkingAdverse:
     }
 
 
-def _finding_term(finding: Finding) -> ReasonedTerm:
+def _finding_term(finding: Finding) -> EvaluationFinding:
     return {
         **plain_term(cause_form(finding.cause)),
         "mode": str(finding.mode),
@@ -371,15 +373,15 @@ def _finding_term(finding: Finding) -> ReasonedTerm:
 
 def _class(
     core: CoalitionCore,
-    case: Case,
+    case: EvaluationContext,
     counted: Mapping[bytes, AnyRecord],
-    group: ItemClass,
+    group: PartitionGroup,
     outcome: Outcome,
-    working: ClassWorking,
-    before: ClassWorking | None,
-) -> JudgedClass:
+    working: GroupTrace,
+    before: GroupTrace | None,
+) -> EvaluatedAsset:
     """`before` is the working without adverse records, if there are any. The answer then has its weight."""
-    compared: JudgementWithoutAdverse = {}
+    compared: OutcomeWithoutAdverse = {}
     if before is not None:
         compared = {"without_adverse": _outcome(before.judgement.outcome, group)}
     return {
@@ -401,14 +403,14 @@ def _class(
     }
 
 
-def _weight(working: ClassWorking) -> JudgedWeight:
+def _weight(working: GroupTrace) -> EvaluatedWeight:
     return {
         "ppm": working.judgement.weight,
         "terms": [{"code": code, "source": source, "ppm": ppm} for code, source, ppm in working.supports],
     }
 
 
-def _outcome(outcome: Outcome, group: ItemClass) -> JudgedOutcome:
+def _outcome(outcome: Outcome, group: PartitionGroup) -> EvaluatedOutcome:
     items = [i for i in sorted(indices_of(outcome.extent.items)) if i < len(group.items)]
     return {
         "mode": str(outcome.mode),
@@ -422,10 +424,10 @@ def _outcome(outcome: Outcome, group: ItemClass) -> JudgedOutcome:
 
 def _policy(
     core: CoalitionCore,
-    case: Case,
+    case: EvaluationContext,
     counted: Mapping[bytes, AnyRecord],
-    working: BundleWorking,
-    group: ItemClass,
+    working: PolicyTrace,
+    group: PartitionGroup,
 ) -> AppliedPolicy:
     owners = (r for r in counted.values() if r.header.kind == "owner_policy")
     owner = next((r for r in owners if r.header.body.digest == working.bundle), None)
@@ -440,7 +442,9 @@ def _policy(
     }
 
 
-def _transitions(case: Case, counted: Mapping[bytes, AnyRecord], group: ItemClass) -> list[AppliedTransition]:
+def _transitions(
+    case: EvaluationContext, counted: Mapping[bytes, AnyRecord], group: PartitionGroup
+) -> list[AppliedTransition]:
     """Statements by which owners release the output, or allow a lower trust tier for it."""
     intent, t = case.intent, case.ask.body.t
     transitions = transitions_for(group.asset, intent.body.purpose, counted, case.governance.epoch, t)
@@ -456,9 +460,13 @@ def _transitions(case: Case, counted: Mapping[bytes, AnyRecord], group: ItemClas
     ]
 
 
-def _input(case: Case, counted: Mapping[bytes, AnyRecord], actuation_id: bytes) -> JudgedInput:
+def _input(
+    case: EvaluationContext, counted: Mapping[bytes, AnyRecord], actuation_id: bytes
+) -> EvaluatedInput:
     """One input with its governance state, or why its lineage is not sound."""
-    source = read_input(actuation_id, Certificates(counted), case.governance.epochs, case.governance.edition)
+    source = read_input(
+        actuation_id, PermitCheckCache(counted), case.governance.epochs, case.governance.edition
+    )
     if isinstance(source, Finding):
         return {"actuation": actuation_id.hex(), "problem": _finding_term(source)}
     version = source.actuation

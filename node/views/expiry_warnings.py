@@ -10,7 +10,7 @@ from comity.attestation.state_machines.node_certificates import ended_certificat
 from comity.attestation.state_machines.pooling import offers_of
 from comity.attestation.state_machines.releases import subject_of
 from comity.attestation.state_machines.supporting_records import chain_of
-from comity.node.client.expiry_schemas import NOTICE_S, Ending
+from comity.node.client.expiry_schemas import NOTICE_S, ExpiringItem
 from comity.node.coalition.expiring_items import (
     GOVERNING,
     consent_endings,
@@ -23,7 +23,7 @@ from comity.node.coalition.expiry_messages import ending_sentence, renewal_comma
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.derived_state.automation_credentials import automation_of
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import WorkerToken
 from comity.protocol.bodies.execution import Intent, Observation, Transition
 from comity.protocol.bodies.governance import Credential, OwnerPolicy
@@ -49,7 +49,7 @@ def ending_warnings(core: CoalitionCore, intent: str, worker: WorkerToken | None
     return list(dict.fromkeys(warnings))[:WARNINGS_MAX]
 
 
-def _needed_endings(core: CoalitionCore, intent_id: bytes) -> Iterator[Ending]:
+def _needed_endings(core: CoalitionCore, intent_id: bytes) -> Iterator[ExpiringItem]:
     intent, holdings = core.holdings.get(intent_id, Intent), core.holdings
     if intent is None:
         return
@@ -84,7 +84,7 @@ def _needed_endings(core: CoalitionCore, intent_id: bytes) -> Iterator[Ending]:
         yield from (replace(last, obstacle=cure) for last in endings_among(core, [ending[named.hex()]]))
 
 
-def _of_crossings(core: CoalitionCore, intent_id: bytes) -> Iterator[tuple[CoalitionCore, Ending]]:
+def _of_crossings(core: CoalitionCore, intent_id: bytes) -> Iterator[tuple[CoalitionCore, ExpiringItem]]:
     """If data cross into a coalition: its recognitions, and the owners' agreements in the other coalitions."""
     intent = core.holdings.get(intent_id, Intent)
     assets = (
@@ -121,7 +121,7 @@ def _needed_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iter
             yield from offers_of(holdings, AssetName.of_id(asset).parts[1]).values()
 
 
-def _warning(core: CoalitionCore, ending: Ending) -> str:
+def _warning(core: CoalitionCore, ending: ExpiringItem) -> str:
     where = f" in {core.name}" if core.coalitions.are_several and ending.coalition else ""
     sentence = ending_sentence(ending, core.clock.now())
     if ending.member != core.identity.member:
@@ -129,7 +129,7 @@ def _warning(core: CoalitionCore, ending: Ending) -> str:
             f"This step depends on a renewal at {ending.member}{where}: {sentence}. Ask that member to run"
             " `comity renew`."
         )
-    command = renewal_command(ending, Home(core.home) if core.home is not None else None)
+    command = renewal_command(ending, NodeDirectory(core.home) if core.home is not None else None)
     cure = (
         f"Ask the node's operator to run `{command}`"
         if command

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import EVERY, labels_of
-from comity.attestation.policy.exports import ExportLines, lines_of
+from comity.attestation.policy.exports import ExportSettings, lines_of
 from comity.node.client.export_schemas import (
     ColumnState,
     ExportColumn,
     ExportKind,
-    Exports,
+    ExportsResponse,
     ExportState,
     ReturnedColumns,
 )
@@ -37,14 +37,14 @@ from comity.node.derived_state.unclassified_assets import (
 )
 from comity.node.derived_state.undeclared_columns import classes_of_version
 from comity.node.store.queries import assets_below
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, folded, keys_of
 from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)
-class _Table:
+class _InputTable:
     """The newest version of an asset: its name for people, its columns by folded name, and the personal ones."""
 
     name: str
@@ -52,7 +52,7 @@ class _Table:
     personal: set[str]
 
 
-def exports_of(core: CoalitionCore) -> Exports:
+def exports_of(core: CoalitionCore) -> ExportsResponse:
     """The own assets that leave or seem to: those that a step has noted, and those with a version.
 
     Raises:
@@ -66,7 +66,7 @@ def exports_of(core: CoalitionCore) -> Exports:
     unclassified = dict(_find_unclassified(core, {export.asset for export in exports}, read))
     inactive = {export.asset for export in exports if _is_inactive(core, governance, export)}
     active = [export for export in exports if export.asset not in inactive]
-    return Exports(active, unread, review_command(core), unclassified, sorted(inactive))
+    return ExportsResponse(active, unread, review_command(core), unclassified, sorted(inactive))
 
 
 def _is_inactive(core: CoalitionCore, governance: Governance, export: ExportState) -> bool:
@@ -141,9 +141,11 @@ def _is_responsible(core: CoalitionCore, governance: Governance, asset: str) -> 
     return core.is_alone or len(core.coalitions.present()) == 1 or governance.governs(asset)
 
 
-def _newest(core: CoalitionCore, asset: str) -> VerifiedRecord[Actuation] | None:
+def _newest(core: CoalitionCore, asset: str) -> VerifiedRecord[MaterializationRecord] | None:
     """The newest version of any partition."""
-    versions = core.holdings.get_all([head.actuation for head in standing_heads(core, asset)[-1:]], Actuation)
+    versions = core.holdings.get_all(
+        [head.actuation for head in standing_heads(core, asset)[-1:]], MaterializationRecord
+    )
     return next(iter(versions), None)
 
 
@@ -152,11 +154,13 @@ def _from_version(core: CoalitionCore, asset: str) -> ReturnedColumns:
     version = _newest(core, asset)
     if version is None:
         return ReturnedColumns(asset, [])
-    inputs = sorted({read.body.asset for read in core.holdings.get_all(version.body.inputs, Actuation)})
+    inputs = sorted(
+        {read.body.asset for read in core.holdings.get_all(version.body.inputs, MaterializationRecord)}
+    )
     return ReturnedColumns(asset, list(map(column_as_written, version.body.content.columns)), inputs=inputs)
 
 
-def _table(core: CoalitionCore, asset: str) -> _Table | None:
+def _table(core: CoalitionCore, asset: str) -> _InputTable | None:
     """An input as the first coalition has it that holds a version."""
     for holder in (core, *core.coalitions.beside(core)):
         if (version := _newest(holder, asset)) is None:
@@ -165,7 +169,7 @@ def _table(core: CoalitionCore, asset: str) -> _Table | None:
         keys = {key for label, of_label in classed.items() if label[0] == PERSONAL for key in of_label}
         columns = {folded(name): column_as_written(name) for name in version.body.content.columns}
         personal = {folded(name) for name in version.body.content.columns if keys & {EVERY, *keys_of(name)}}
-        return _Table(named_here(core, asset), columns, personal)
+        return _InputTable(named_here(core, asset), columns, personal)
     return None
 
 
@@ -190,7 +194,7 @@ def _columns(
         yield ExportColumn(name, state, shapes.get(name), is_personal, words, name in note.personal)
 
 
-def _state(lines: Sequence[ExportLines], column: str, *, is_personal: bool) -> ColumnState:
+def _state(lines: Sequence[ExportSettings], column: str, *, is_personal: bool) -> ColumnState:
     if not lines:
         return "undecided"
     if not all(line.lists(column) for line in lines):
@@ -223,5 +227,7 @@ def _assets_read(core: CoalitionCore) -> set[str]:
     for coalition in core.coalitions.present():
         versions = (version for asset in _own_assets(coalition) if (version := _newest(coalition, asset)))
         inputs = {input_id for version in versions for input_id in version.body.inputs}
-        read.update(version.body.asset for version in coalition.holdings.get_all(inputs, Actuation))
+        read.update(
+            version.body.asset for version in coalition.holdings.get_all(inputs, MaterializationRecord)
+        )
     return read

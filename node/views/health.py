@@ -29,7 +29,7 @@ from comity.node.coalition.expiry_messages import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.messages.escaping import word
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.views import node_state
 from comity.protocol.limits import ASK_PAST_S
 from comity.protocol.serialization.toml_values import date_of
@@ -86,7 +86,7 @@ def _problem(
 
 
 def _of_endings(core: CoalitionCore) -> Iterator[HealthProblem]:
-    now, home = core.clock.now(), Home(core.home) if core.home is not None else None
+    now, home = core.clock.now(), NodeDirectory(core.home) if core.home is not None else None
     noticed = (ending for ending in own_endings(core) if ending.is_noticed)
     due = [
         ending

@@ -13,7 +13,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_into
 from comity.node.core.heads import own_heads
 from comity.node.derived_state.assets import asset_id
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PAGE_RECORDS: Final = 200
@@ -27,7 +27,9 @@ def indexed_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
     versions: list[IndexedVersion] = []
     rows = core.store.versions_with_subjects(core.coalition, after, PAGE_RECORDS)
     for row in rows:
-        version = core.holdings.get(row.id, Actuation) if row.member == core.identity.member else None
+        version = (
+            core.holdings.get(row.id, MaterializationRecord) if row.member == core.identity.member else None
+        )
         if version is not None and wanted in ("", version.body.asset):
             versions.append(_version(core, version))
             inputs += len(versions[-1]["inputs"])
@@ -36,7 +38,7 @@ def indexed_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
     return {"versions": versions, "next": rows[-1].place if len(rows) == PAGE_RECORDS else 0}
 
 
-def _version(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> IndexedVersion:
+def _version(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> IndexedVersion:
     body = version.body
     asked = core.holdings.get(body.intent, Intent)
     intent = asked.body if asked is not None else None
@@ -51,14 +53,17 @@ def _version(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Indexed
         "code": intent.code.digest.hex() if intent is not None else "",
         "permit": body.permit.hex(),
         "inputs": [
-            *(_version_name(source, core.holdings.get(source, Actuation)) for source in body.inputs),
+            *(
+                _version_name(source, core.holdings.get(source, MaterializationRecord))
+                for source in body.inputs
+            ),
             *(_version_name(source.id, source) for records in crossed for _, source in records),
         ],
         "index": (body.subjects or b"").hex(),
     }
 
 
-def _version_name(actuation: bytes, version: VerifiedRecord[Actuation] | None) -> DecisionInput:
+def _version_name(actuation: bytes, version: VerifiedRecord[MaterializationRecord] | None) -> DecisionInput:
     body = version.body if version is not None else None
     return {
         "actuation": actuation.hex(),
@@ -70,7 +75,7 @@ def _version_name(actuation: bytes, version: VerifiedRecord[Actuation] | None) -
 
 
 def _state(
-    core: CoalitionCore, version: VerifiedRecord[Actuation]
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Literal["current", "replaced", "rolled_back", "quarantined"]:
     if outcomes := taken_back(core.holdings, version):
         return "rolled_back" if "rolled_back" in outcomes else "quarantined"

@@ -13,7 +13,7 @@ from comity.node.client.json_values import plain
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.intent_status import governance_of, newest_decision
 from comity.node.derived_state.revocations import state_of
-from comity.protocol.bodies.execution import Ask, Attestation, Intent
+from comity.protocol.bodies.execution import Attestation, Intent, VoteRequest
 from comity.protocol.bodies.governance import ReferenceValues
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
 
@@ -32,7 +32,7 @@ def evidence_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[
     holdings, decision = core.holdings, newest_decision(core, intent)
     tracked = core.requester.peek(intent.id)
     is_decided = decision is not None and (tracked is None or tracked.standing not in UNDECIDED)
-    ask = holdings.get(decision.body.ask, Ask) if is_decided and decision is not None else None
+    ask = holdings.get(decision.body.ask, VoteRequest) if is_decided and decision is not None else None
     governance = governance_of(core, intent, decision) if ask is not None else holdings.governance()
     named = (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.about(intent.id)
     relied: dict[bytes, AnyRecord] = {record.id: record for record in named if record is not None}

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from comity.attestation.evaluation.claims import permitted_classes
 from comity.node.access_checks.authorization import why_not_begun
 from comity.node.client.json_values import plain, plain_output, plain_term, plain_way
-from comity.node.client.problems import Refused, not_found
+from comity.node.client.problems import RequestRefusedError, not_found
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import approval_row, approvals_of, classes_held
 from comity.node.derived_state.cause_display import causes_shown, with_modes
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
         DecisionSummary,
         IntentDetails,
         IntentSummary,
-        KnownOfIntent,
+        IntentVotesAndDeclines,
+        OwnIntentFields,
         PermitGovernance,
         PermittedPart,
-        PursuedIntent,
         RequestedAsset,
     )
 
@@ -124,7 +124,9 @@ def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
     return shown
 
 
-def _voting(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownOfIntent, PursuedIntent]:
+def _voting(
+    core: CoalitionCore, record: VerifiedRecord[Intent]
+) -> tuple[IntentVotesAndDeclines, OwnIntentFields]:
     """The votes on an intent and their result. For an own intent also what only its own node knows."""
     tracked = core.requester.tracked(record.id)
     if tracked is None:
@@ -134,7 +136,7 @@ def _voting(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownO
         )
     standing = answer(core, record.id, restrictions=True)
     needs = [plain_term(need) for need in standing.needs]
-    known: KnownOfIntent = {
+    known: IntentVotesAndDeclines = {
         "causes": with_modes(core, standing.causes),
         "needs": needs,
         "votes": standing.votes,
@@ -272,7 +274,7 @@ def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
     """
     stored = core.store.get([record_id])
     if not stored:
-        raise Refused(
+        raise RequestRefusedError(
             "not_found",
             f"Record {record_id.hex()[:16]} was not found on this node or on any connected member's node.",
             404,

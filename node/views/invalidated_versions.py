@@ -14,7 +14,7 @@ from comity.attestation.evaluation.adverse import ANCESTOR_FAILED, OUT_OF_DATE, 
 from comity.attestation.state_machines.invalidation import out_of_date, taken_back, version_findings
 from comity.node.access_checks.authorization import why_not_read
 from comity.node.client.json_values import plain_term
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
 from comity.node.core.crossings import crossed_into
@@ -24,29 +24,29 @@ from comity.node.messages.pooled import asking_again
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.version_reports import reports_on
-from comity.protocol.bodies.execution import Actuation, Intent, Observation, Verification
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Verification
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.pooling.records import ANSWERS, is_answer, is_for_questions
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import (
-        StandingVersion,
+        FallbackVersion,
+        InvalidatedVersionDetails,
+        InvalidationState,
         VersionReport,
-        WrongState,
-        WrongVersionDetails,
     )
 
-VersionRecord: TypeAlias = VerifiedRecord[Actuation]
+VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
-STATES: Final[tuple[WrongState, ...]] = ("barred", "marked", "quarantined", "rolled_back")
+STATES: Final[tuple[InvalidationState, ...]] = ("barred", "marked", "quarantined", "rolled_back")
 """The states of a version that is wrong, or whose input is. An own version stays `barred` only if it is out of date."""
 LOOKED_AT_MAX: Final = 200
 """The number of newest reports of each kind to look at. Each takes some milliseconds of the worker's thread."""
 
 
 @dataclass(frozen=True, slots=True)
-class WrongVersion:
+class InvalidatedVersion:
     """An own version that was found wrong.
 
     Attributes:
@@ -55,24 +55,24 @@ class WrongVersion:
     """
 
     actuation: bytes
-    state: WrongState
+    state: InvalidationState
     newest: bool
 
 
-def own_wrong(core: CoalitionCore) -> list[WrongVersion]:
+def own_wrong(core: CoalitionCore) -> list[InvalidatedVersion]:
     """The own versions that were taken back, then those that are marked or out of date, the newest first."""
     held, member = core.holdings, core.identity.member
-    back = [r for r in held.every(Actuation) if r.member == member and r.header.outcome in STATES]
-    wrong: dict[bytes, WrongVersion] = {}
+    back = [r for r in held.every(MaterializationRecord) if r.member == member and r.header.outcome in STATES]
+    wrong: dict[bytes, InvalidatedVersion] = {}
     for record in newest_of_each(back, LOOKED_AT_MAX):
-        state: WrongState = "rolled_back" if record.header.outcome == "rolled_back" else "quarantined"
+        state: InvalidationState = "rolled_back" if record.header.outcome == "rolled_back" else "quarantined"
         for version in record.header.subject:
-            wrong[version] = WrongVersion(version, state, _is_newest(core, record, version))
+            wrong[version] = InvalidatedVersion(version, state, _is_newest(core, record, version))
     marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
     old = [r for r in held.every(Verification) if says_out_of_date(r.body)]
     for mark in (*_newest_reports(core, marks), *_newest_reports(core, old)):
         for version in mark.header.subject:
-            own_version = core.holdings.get(version, Actuation) if version not in wrong else None
+            own_version = core.holdings.get(version, MaterializationRecord) if version not in wrong else None
             if own_version is None or own_version.member != member:
                 continue
             if is_answer(own_version.body.asset):
@@ -81,7 +81,7 @@ def own_wrong(core: CoalitionCore) -> list[WrongVersion]:
             weighed = version_findings(core.holdings, own_version, core.clock.now())
             if weighed is not None and (weighed.marked or OUT_OF_DATE in weighed.codes):
                 state = "barred" if OUT_OF_DATE in weighed.codes else "marked"
-                wrong[version] = WrongVersion(version, state, _is_newest(core, own_version, version))
+                wrong[version] = InvalidatedVersion(version, state, _is_newest(core, own_version, version))
     return list(wrong.values())
 
 
@@ -94,7 +94,7 @@ def _newest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequen
     return newest_of_each(reports, LOOKED_AT_MAX)
 
 
-def _is_newest(core: CoalitionCore, record: VerifiedRecord[Actuation], version: bytes) -> bool:
+def _is_newest(core: CoalitionCore, record: VerifiedRecord[MaterializationRecord], version: bytes) -> bool:
     """Whether a version is the newest of its partition. `record` is a record with the body of the version.
 
     For results that are kept apart this also looks at production, because such work reads production's newer
@@ -109,9 +109,9 @@ def _is_newest(core: CoalitionCore, record: VerifiedRecord[Actuation], version: 
     return newest is not None and newest.actuation == version
 
 
-def wrong_version(core: CoalitionCore, version: AnyRecord) -> WrongVersionDetails | None:
+def wrong_version(core: CoalitionCore, version: AnyRecord) -> InvalidatedVersionDetails | None:
     """Everything to tell people about a version that was found wrong; None if no valid report speaks against it."""
-    if not is_a(version, Actuation) or version.header.outcome != "promoted":
+    if not is_a(version, MaterializationRecord) or version.header.outcome != "promoted":
         # A staged result that was discarded is not a version. Its failed verification says why.
         return None
     if not core.holdings.adverse_about({version.id}):
@@ -123,7 +123,11 @@ def wrong_version(core: CoalitionCore, version: AnyRecord) -> WrongVersionDetail
         return None
     is_old = out_of_date(core.holdings, version.id, core.clock.now())
     state = (
-        cast("WrongState", min(states)) if states else "barred" if _is_barred(core, version.id) else "marked"
+        cast("InvalidationState", min(states))
+        if states
+        else "barred"
+        if _is_barred(core, version.id)
+        else "marked"
     )
     causes = failed or [row for row in reports if row["cause"]] or reports
     back = [r.header.at for r in core.holdings.adverse_about({version.id}) if r.header.kind == "actuation"]
@@ -147,7 +151,7 @@ def wrong_version(core: CoalitionCore, version: AnyRecord) -> WrongVersionDetail
     }
 
 
-def _replacement(core: CoalitionCore, version: VersionRecord) -> StandingVersion | None:
+def _replacement(core: CoalitionCore, version: VersionRecord) -> FallbackVersion | None:
     body = version.body
     for head in standing_heads(core, body.asset, body.partition, version.header.realm):
         if head.actuation != version.id and not _is_barred(core, head.actuation):
@@ -159,16 +163,16 @@ def _is_barred(core: CoalitionCore, version: bytes) -> bool:
     """Whether the version itself was found wrong, so that it cannot replace another."""
     if not core.holdings.adverse_about({version}):
         return False
-    versions = core.holdings.get_all([version], Actuation)
+    versions = core.holdings.get_all([version], MaterializationRecord)
     return any(cause.code != OUT for record in versions for cause in why_not_read(core, record))
 
 
-def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionReport) -> TermForm:
+def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionReport) -> CodedReason:
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
 
-    def report_term(code: str, text: str, **about: str) -> TermForm:
-        return TermForm(code, {"member": row["member"], **about}, message=f"{row['member']} {text}")
+    def report_term(code: str, text: str, **about: str) -> CodedReason:
+        return CodedReason(code, {"member": row["member"], **about}, message=f"{row['member']} {text}")
 
     if record is not None and says_out_of_date(record.body):
         named = str(parameters.get("input", ""))
@@ -196,7 +200,7 @@ def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionRepor
 def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) -> str:
     """An input in words. A mark names it by the beginning of its id."""
     named = next((i for i in version.body.inputs if beginning and short(i) == beginning), None)
-    source = core.holdings.get(named, Actuation)
+    source = core.holdings.get(named, MaterializationRecord)
     if source is None:
         inside = next(
             (slot[1] for origin, slot in crossed_into(core, version) if short(origin) == beginning), ""
@@ -216,7 +220,7 @@ def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) ->
     return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
 
 
-def _message(version: VersionRecord, state: WrongState, stands: StandingVersion | None) -> str:
+def _message(version: VersionRecord, state: InvalidationState, stands: FallbackVersion | None) -> str:
     instead = f"; generation {stands['generation']} is used instead" if stands is not None else ""
     match state:
         case "rolled_back":
@@ -232,8 +236,8 @@ def _message(version: VersionRecord, state: WrongState, stands: StandingVersion 
 def _advice(
     core: CoalitionCore,
     version: VersionRecord,
-    state: WrongState,
-    stands: StandingVersion | None,
+    state: InvalidationState,
+    stands: FallbackVersion | None,
     *,
     is_old: bool,
 ) -> str:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from comity.node.store.rows import FiledRecord
-from comity.protocol.bodies.execution import Actuation, ShareRelease
+from comity.node.store.rows import RecordRow
+from comity.protocol.bodies.execution import MaterializationRecord, ShareRelease
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import KeyHolder, KeyRole
 
 
-class KeyHolders:
+class KeyHolderCollector:
     """The holders of keys, as the versions of an asset and then the records of its keys are read."""
 
     def __init__(self, in_period: Callable[[int], bool]) -> None:
@@ -20,13 +20,13 @@ class KeyHolders:
         self._writers: dict[bytes, str] = {}
         self._rows: dict[tuple[str, str, str], tuple[KeyHolder, set[bytes]]] = {}
 
-    def add_version(self, row: FiledRecord, version: Actuation, who: str) -> None:
+    def add_version(self, row: RecordRow, version: MaterializationRecord, who: str) -> None:
         """Read a version that is asked about. The step that wrote it sealed had its key."""
         self._writers[row.id] = row.member
         if version.seal:
             self._count(who, "write", "", row.at, [row.id])
 
-    def add_giving(self, row: FiledRecord, grant: ShareRelease) -> None:
+    def add_giving(self, row: RecordRow, grant: ShareRelease) -> None:
         """Read a record of keys. Only the writer of a version can know who got its key."""
         versions = [version for version in grant.versions if self._writers.get(version) == row.member]
         self._count(grant.to or "", grant.role or "permit", grant.worker, row.at, versions)

@@ -14,12 +14,12 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.evaluation.claims import permitted_classes, read_version
 from comity.attestation.evaluation.recognition import vouchings
 from comity.attestation.state_machines.invalidation import taken_back
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.node.access_checks.authorization import why_not_read
 from comity.node.client.json_values import plain_term
-from comity.node.client.list_filters import Listed
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.list_filters import ListPage
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.covered_assets import OUT
@@ -31,7 +31,14 @@ from comity.node.messages.coded_reasons import governance_form, obligation_form
 from comity.node.messages.vouchers import vouched_rows
 from comity.node.store.rows import Head
 from comity.protocol.bodies.engine_media_types import enforced
-from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Permit, Vote
+from comity.protocol.bodies.execution import (
+    Intent,
+    MaterializationRecord,
+    Observation,
+    Permit,
+    Vote,
+    VoteRequest,
+)
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.record_dependencies import dependencies, with_dependencies
@@ -41,14 +48,14 @@ from comity.protocol.serialization.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import (
-        CrossedData,
-        KnownOfVersion,
+        CrossCoalitionInput,
         Lineage,
-        MadeVersion,
+        LineageVersion,
         PartitionList,
         PartitionVersion,
-        PermittedAs,
+        VersionContextFields,
         VersionGovernance,
+        VersionPermitFields,
         VouchedData,
     )
 
@@ -59,14 +66,14 @@ READ_AT_ONCE: Final = 256
 FOREIGN: Final = "foreign_lineage"
 """The claim of the note that names a version of an old coalition with the same content."""
 
-Choice: TypeAlias = Callable[[list[VerifiedRecord[Actuation]]], Listed]
+PageSelector: TypeAlias = Callable[[list[VerifiedRecord[MaterializationRecord]]], ListPage]
 
 
 def partitions(core: CoalitionCore, slots: list[Head]) -> PartitionList:
     """The newest version of each partition of an asset."""
     rows: list[PartitionVersion] = []
     for slot in slots:
-        version = core.holdings.get(slot.actuation, Actuation)
+        version = core.holdings.get(slot.actuation, MaterializationRecord)
         rows.append(
             {
                 "partition": slot.partition,
@@ -100,26 +107,26 @@ def missing_ancestors(core: CoalitionCore, target: bytes) -> tuple[bytes, ...]:
     return with_dependencies((target,), core.holdings.get)[1]
 
 
-def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) -> Lineage:
+def lineage(core: CoalitionCore, target: bytes, choose: PageSelector | None = None) -> Lineage:
     """The versions that a target was made from: the nearest first, or the page that `choose` selects.
 
     Raises:
         Refused: `not_found`: this node holds no such actuation.
     """
     first = core.holdings.get(target)
-    if not is_a(first, Actuation):
+    if not is_a(first, MaterializationRecord):
         what = f"This node has no materialization record with the ID {target.hex()[:16]}."
         if first is not None:
             what = (
                 f"{target.hex()[:16]} is a record of kind {first.header.kind}. Only asset versions have"
                 " lineage."
             )
-        raise Refused("not_found", what, 404)
-    versions: list[VerifiedRecord[Actuation]] = []
+        raise RequestRefusedError("not_found", what, 404)
+    versions: list[VerifiedRecord[MaterializationRecord]] = []
     missing: list[str] = []
     cores = {target: core}
     for wanted in (queue := [target]):
-        version = cores[wanted].holdings.get(wanted, Actuation)
+        version = cores[wanted].holdings.get(wanted, MaterializationRecord)
         if version is None:
             missing.append(wanted.hex())
             continue
@@ -129,7 +136,7 @@ def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) ->
             read |= behind
         queue += [source for source in read if source not in cores]
         cores |= read
-    nearest = Listed(versions[:ANCESTORS_MAX], left_out=max(0, len(versions) - ANCESTORS_MAX))
+    nearest = ListPage(versions[:ANCESTORS_MAX], left_out=max(0, len(versions) - ANCESTORS_MAX))
     page = nearest if choose is None else choose(versions)
     return {
         "target": target.hex(),
@@ -144,7 +151,7 @@ def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) ->
 
 
 def _crossed_records(
-    core: CoalitionCore, version: VerifiedRecord[Actuation]
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> dict[bytes, dict[bytes, CoalitionCore]]:
     """For each crossing into a version of this organization, the records behind it, each with its core."""
     by_origin: dict[bytes, dict[bytes, CoalitionCore]] = {}
@@ -154,19 +161,21 @@ def _crossed_records(
     return by_origin
 
 
-def _row_in(core: CoalitionCore, holder: CoalitionCore, version: VerifiedRecord[Actuation]) -> MadeVersion:
+def _row_in(
+    core: CoalitionCore, holder: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> LineageVersion:
     row = version_row(holder, version)
     if holder is not core:
         row["coalition"] = holder.name
     return row
 
 
-def version_row(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> MadeVersion:
+def version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> LineageVersion:
     """One version with its governance state, its permit, and what speaks against it."""
     holdings = core.holdings
     body, state = version.body, version.header.governance
     permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent, Intent)
-    known: KnownOfVersion = {}
+    known: VersionContextFields = {}
     if state is not None:
         known["governance"] = _governance(state)
     if permit is not None:
@@ -217,7 +226,7 @@ def vouched_under(
     """The vouchers that a permit rests on: for all its outputs, for one asset, or for one partition of it."""
     holdings = core.holdings
     epoch, intent = holdings.epochs.get(permit.epoch), holdings.get(permit.intent, Intent)
-    ask = holdings.get(permit.ask, Ask) if holdings.state.count("recognised_epoch") else None
+    ask = holdings.get(permit.ask, VoteRequest) if holdings.state.count("recognised_epoch") else None
     if epoch is None or intent is None or ask is None or not holdings.get_all(ask.body.relied, Voucher):
         return []
     governance = holdings.governance() if epoch is holdings.epoch else holdings.governance_at(epoch)
@@ -230,7 +239,9 @@ def vouched_under(
     return vouched_rows(vouchings(permit, groups, holdings.get, governance)) if governance is not None else []
 
 
-def _crossings(core: CoalitionCore, intent: Intent, version: VerifiedRecord[Actuation]) -> list[CrossedData]:
+def _crossings(
+    core: CoalitionCore, intent: Intent, version: VerifiedRecord[MaterializationRecord]
+) -> list[CrossCoalitionInput]:
     behind = _crossed_records(core, version)
     groups = (group for group in intent.classes if group.asset == version.body.asset)
     states = {crossing.origin: crossing.state for group in groups for crossing in group.crossings}
@@ -261,7 +272,7 @@ def _governance(state: GovernanceState) -> VersionGovernance:
     }
 
 
-def _codes_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> frozenset[str]:
+def _codes_against(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> frozenset[str]:
     """Why a version may not be used, as codes; empty if nobody reported anything."""
     if not core.holdings.adverse_about({version.id}) and not core.holdings.slot_rivals(version):
         return frozenset()
@@ -269,11 +280,11 @@ def _codes_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> f
     return frozenset(_code_of(cause) for cause in causes)
 
 
-def _code_of(cause: TermForm) -> str:
+def _code_of(cause: CodedReason) -> str:
     return str(cause.parameters["reason"]) if cause.code == "input_struck" else cause.code
 
 
-def _permitted_as(holdings: Holdings, version: Actuation) -> PermittedAs:
+def _permitted_as(holdings: RecordSet, version: MaterializationRecord) -> VersionPermitFields:
     permitted = read_version(version, holdings.get)
     if permitted is None:
         return {}
@@ -293,14 +304,16 @@ def bundle(core: CoalitionCore, target: bytes) -> bytes:
         Refused: `not_found`, or `lineage_incomplete` if a record is missing that the target depends on.
     """
     if core.holdings.get(target) is None:
-        raise Refused("not_found", f"This node has no record with the ID {target.hex()[:16]}.", 404)
+        raise RequestRefusedError(
+            "not_found", f"This node has no record with the ID {target.hex()[:16]}.", 404
+        )
     # A proof of two histories is checked with the certificate of the accused node, which the proof does not name.
     accused = [shown.certificate for proof, shown in proofs_of_two_histories(core) if proof.id == target]
     beside = (record.id for record in core.holdings.every(NodeCertificate) if record.body in accused)
     try:
         return export_bundle((target, *beside), core.holdings).encoded()
     except VerificationError as exc:
-        raise Refused(
+        raise RequestRefusedError(
             "lineage_incomplete",
             str(exc),
             409,

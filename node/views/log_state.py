@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from comity.attestation.logs.notes import SIGNS, Verifier
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import certificates
-from comity.node.store.state_rows import Cosigned
+from comity.node.store.state_rows import CosignedCheckpointRow
 from comity.protocol.serialization.toml_values import date_of
 
 if TYPE_CHECKING:
@@ -51,6 +51,6 @@ def log_status(core: CoalitionCore) -> LogStatus | None:
         "cosigned": [
             {"node": node, "origin": row.origin, "size": row.size, "at": row.at}
             for node in others
-            for row in store.every(Cosigned, node)
+            for row in store.every(CosignedCheckpointRow, node)
         ],
     }

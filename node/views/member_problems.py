@@ -15,7 +15,7 @@ from comity.attestation.state_machines.node_certificates import (
     ended_certificates,
     is_rooted,
 )
-from comity.gossip.transport import Fault, PeerFault
+from comity.gossip.transport import ConnectionFault, PeerFault
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import proofs_of_two_histories
@@ -27,7 +27,7 @@ from comity.protocol.serialization.identifiers import member_of
 from comity.protocol.serialization.toml_values import date_of
 
 if TYPE_CHECKING:
-    from comity.node.client.responses import CoalitionOut, Misbehaviour
+    from comity.node.client.responses import MemberMisbehavior, UnavailableCoalition
 
 JOIN: Final = "comity coalition join FILE"
 SIGN_AGAIN: Final = "comity renew"
@@ -55,7 +55,7 @@ def problem_of(
         problem = _own_node_problem(core, seen)
         return problem if problem.sentence else _second_node_problem(core, member)
     faults = {node: peer.fault for node, peer in seen.items() if member_of(node) == member and peer.fault}
-    twice = next((node for node, report in faults.items() if report.fault is Fault.TWICE), None)
+    twice = next((node for node, report in faults.items() if report.fault is ConnectionFault.TWICE), None)
     if twice is not None:
         return MemberProblem(
             f"two nodes with the identity {twice} keep disconnecting each other. {member} must stop one of"
@@ -90,7 +90,7 @@ def undecidable(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> str:
     return ConnectionView(core, seen).undecidable()
 
 
-def coalitions_out(core: CoalitionCore) -> list[CoalitionOut]:
+def coalitions_out(core: CoalitionCore) -> list[UnavailableCoalition]:
     """The other coalitions of the node in which it decides nothing, except those that it has left by a command."""
     coalitions = core.coalitions
     rows = [(out.name, out.coalition, out.problem) for out in coalitions.out]
@@ -212,34 +212,34 @@ def _certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | No
 
 def _connection_problem(member: str, faults: Mapping[str, PeerFault]) -> MemberProblem:
     for node, peer_fault in sorted(faults.items()):
-        if peer_fault.fault is Fault.OTHER_KEY:
+        if peer_fault.fault is ConnectionFault.OTHER_KEY:
             return MemberProblem(
                 f"the node at {peer_fault.detail} presented a key that does not match the certificate on"
                 f" record for {node}. Either the address is wrong or the node has new keys. Join using the"
                 f" latest coalition file from {member}",
                 JOIN,
             )
-        if peer_fault.fault is Fault.TURNED_AWAY:
+        if peer_fault.fault is ConnectionFault.TURNED_AWAY:
             return MemberProblem(
                 f"{node} responds but then closes the connection. If another node is running with this"
                 f" node's identity, stop it. Otherwise, {member} does not have this node's certificate and"
                 " must join using this node's latest coalition file",
                 JOIN,
             )
-        if peer_fault.fault is Fault.UNREACHABLE and peer_fault.detail:
+        if peer_fault.fault is ConnectionFault.UNREACHABLE and peer_fault.detail:
             return MemberProblem(f"the node is unreachable: {peer_fault.detail}")
     return MemberProblem()
 
 
-def proofs_held(core: CoalitionCore) -> dict[str, Misbehaviour]:
+def proofs_held(core: CoalitionCore) -> dict[str, MemberMisbehavior]:
     """The valid proofs against each member: their number, and the first `PROOFS_SHOWN_MAX`, those about logs first."""
     accused, of_logs = core.holdings.accused.proofs(), dict[str, dict[bytes, str]]()
     for proof, shown in proofs_of_two_histories(core):
         of_logs.setdefault(member_of(shown.certificate.node), {})[proof.id] = shown.certificate.node
-    held: dict[str, Misbehaviour] = {}
+    held: dict[str, MemberMisbehavior] = {}
     for member in sorted({*accused, *of_logs}):
         ids = [*of_logs.get(member, ()), *sorted(accused.get(member, ()))]
-        first = core.holdings.get_all(ids[:PROOFS_SHOWN_MAX], accountability.Misbehaviour)
+        first = core.holdings.get_all(ids[:PROOFS_SHOWN_MAX], accountability.MisbehaviorProof)
         held[member] = {
             "count": len(ids),
             "proofs": [

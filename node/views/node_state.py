@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from comity import __version__
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.node.client.governance_schemas import GovernedForm
+from comity.node.client.governance_schemas import GovernedAssetsResponse
 from comity.node.client.json_values import plain, plain_term
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import EVERY_ASSET
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from comity.node.client.responses import (
         NodeStatus,
         PeerNode,
-        WaitingBrief,
+        WaitingIntentBrief,
     )
 
 STATUS_WAITING_MAX: Final = 5
@@ -147,7 +147,7 @@ def _versions(core: CoalitionCore, member: str) -> list[str]:
     return sorted({text for node, text in core.node_versions.items() if text and member_of(node) == member})
 
 
-def _newest_waiting(core: CoalitionCore) -> list[WaitingBrief]:
+def _newest_waiting(core: CoalitionCore) -> list[WaitingIntentBrief]:
     """The newest intents that wait, in short. `comity.node.views.waiting_list` has all details."""
     tracked_intents = [tracked for tracked in core.requester.under_way() if tracked.standing in UNDECIDED]
     tracked_intents.sort(key=lambda tracked: (tracked.intent.header.at, tracked.intent.id), reverse=True)
@@ -256,7 +256,7 @@ def governed(core: CoalitionCore) -> dict[str, Any] | None:
     return {"member": member, "patterns": sorted(patterns), "namespaces": sorted(namespaces)}
 
 
-def governed_form(core: CoalitionCore) -> GovernedForm:
+def governed_form(core: CoalitionCore) -> GovernedAssetsResponse:
     """`governed` for workers, who cannot read the home, with the assets under observation.
 
     Raises:
@@ -264,10 +264,10 @@ def governed_form(core: CoalitionCore) -> GovernedForm:
     """
     fields = governed(core)
     if fields is None:
-        raise Refused(
+        raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
         )
-    return GovernedForm(**fields, observed=list(core.read_audit_mode().patterns))
+    return GovernedAssetsResponse(**fields, observed=list(core.read_audit_mode().patterns))
 
 
 def credentials(core: CoalitionCore) -> list[CredentialEntry]:

@@ -16,7 +16,7 @@ from comity.node.derived_state.newly_masked_columns import columns_replaced
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.pooling.records import is_for_questions
 
 PARTITIONS_SEEN: Final = 16
@@ -45,7 +45,7 @@ def outdated_assets(core: CoalitionCore, governance: Governance) -> list[Outdate
 
 def _outdated(core: CoalitionCore, governance: Governance, head: Head) -> OutdatedAsset | None:
     stands = standing(core.holdings, head)
-    version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+    version = core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
     if version is None:
         return None
     withheld = dict.fromkeys(

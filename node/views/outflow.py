@@ -16,9 +16,9 @@ from comity.attestation.policy.releases import class_within
 from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, only_allows_fetch
 from comity.node.client.export_schemas import OUTGOING
 from comity.node.core.core import CoalitionCore
-from comity.node.store.rows import FiledRecord, filed_of
+from comity.node.store.rows import RecordRow, filed_of
 from comity.node.views.uses import in_portions, may_have_run
-from comity.protocol.bodies.execution import Actuation, Intent, Observation, Start
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.pooling.records import EXTRACT_TYPE, is_answer, is_for_questions
@@ -28,7 +28,7 @@ PORTION: Final = 200
 """The number of records to read before other work gets its turn: about a hundredth of a second."""
 
 
-class Exit(NamedTuple):
+class EgressPath(NamedTuple):
     """One way on which an asset has left. `to` is a member or an agent; empty for an export or an effect."""
 
     asset: str
@@ -36,16 +36,16 @@ class Exit(NamedTuple):
     to: str
 
 
-class Outflow:
+class EgressTracker:
     """The exits of one coalition."""
 
     def __init__(self) -> None:
         self._read = {"intent": 0, "observation": 0, "actuation": 0}
         """By kind: the place of the last record that was read."""
-        self._signs = defaultdict[Exit, list[tuple[int, int, str]]](list)
+        self._signs = defaultdict[EgressPath, list[tuple[int, int, str]]](list)
         """The records that may show an exit, each with its time, its place, and the output that has to begin."""
 
-    def since(self, core: CoalitionCore, since: int) -> Generator[None, None, dict[Exit, int]]:
+    def since(self, core: CoalitionCore, since: int) -> Generator[None, None, dict[EgressPath, int]]:
         """The last time of each exit from a time on. Yields between two portions of the records."""
         # A step can begin days after its request.
         asked_since = since - ASK_AGE_S_MAX
@@ -56,7 +56,7 @@ class Outflow:
                     yield from self._note(core, row, assets)
                     self._read[kind] = row.place
                 yield
-        last, tried = dict[Exit, int](), 0
+        last, tried = dict[EgressPath, int](), 0
         for way, signs in self._signs.items():
             signs[:] = sorted(sign for sign in signs if sign[0] >= asked_since)
             for _, place, output in reversed(signs):
@@ -68,9 +68,9 @@ class Outflow:
                     break
         return last
 
-    def _note(self, core: CoalitionCore, row: FiledRecord, assets: dict[bytes, str]) -> Iterator[None]:
+    def _note(self, core: CoalitionCore, row: RecordRow, assets: dict[bytes, str]) -> Iterator[None]:
         """Note the exits that a record may show. `assets` caches the asset of each own version."""
-        is_own, exits = row.member == core.identity.member, set[tuple[Exit, str]]()
+        is_own, exits = row.member == core.identity.member, set[tuple[EgressPath, str]]()
         if row.kind == "observation":
             body, header = row.read(Observation), row.read_header()
             if is_own and body and header and (body.claim, header.outcome) == (RELEASED_TO, "observed"):
@@ -79,7 +79,7 @@ class Outflow:
                 to = str(body.parameters.get(MEMBER, ""))
                 exits = {(_exit_of_copy(_own_asset(core, version), to), "") for version in header.subject}
         elif row.kind == "actuation":
-            exits = {(Exit(_export_in(row), "export", ""), "")} if is_own else exits
+            exits = {(EgressPath(_export_in(row), "export", ""), "")} if is_own else exits
         elif (asked := row.read(Intent)) is not None and is_own:
             exits = set(_own_exits(asked))
         elif asked is not None:
@@ -89,13 +89,13 @@ class Outflow:
                     if len(assets) % PORTION == 0:
                         yield
                 if not is_answer(assets[version]):
-                    exits.add((Exit(assets[version], "use", row.member), ""))
+                    exits.add((EgressPath(assets[version], "use", row.member), ""))
         for way, output in exits:
             if way.asset:
                 self._signs[way].append((row.at, row.place, output))
 
 
-def _export_in(row: FiledRecord) -> str:
+def _export_in(row: RecordRow) -> str:
     """The asset of a record if that is a version of an export, and no preview; else empty."""
     header = row.read_header()
     if header is None or header.governance is None or header.outcome != "promoted":
@@ -104,35 +104,39 @@ def _export_in(row: FiledRecord) -> str:
         return ""
     if not any(class_within(name, OUTGOING) for name in header.governance.data_classes):
         return ""
-    version = row.read(Actuation)
+    version = row.read(MaterializationRecord)
     return "" if version is None or is_for_questions(version.asset) else version.asset
 
 
-def _exit_of_copy(asset: str, to: str) -> Exit:
+def _exit_of_copy(asset: str, to: str) -> EgressPath:
     """All answers about a table are one exit, under the table's name."""
     return (
-        Exit(AssetName.of_id(asset).parts[1], "answer", to) if is_answer(asset) else Exit(asset, "copy", to)
+        EgressPath(AssetName.of_id(asset).parts[1], "answer", to)
+        if is_answer(asset)
+        else EgressPath(asset, "copy", to)
     )
 
 
-def _own_exits(asked: Intent) -> Iterator[tuple[Exit, str]]:
+def _own_exits(asked: Intent) -> Iterator[tuple[EgressPath, str]]:
     """A crossing into another coalition is no exit: partners get only records, until a copy is made."""
     for group in asked.classes:
         if group.media_type == EXTRACT_TYPE:
             continue
         if source := source_of(group.asset):
-            yield Exit(source, "agent", asked.requester), group.asset
+            yield EgressPath(source, "agent", asked.requester), group.asset
         if group.external_effect:
-            yield Exit(group.asset, "effect", ""), group.asset
+            yield EgressPath(group.asset, "effect", ""), group.asset
 
 
 def _own_asset(core: CoalitionCore, version: bytes) -> str:
     """The asset of a version; empty unless this organization has made it."""
     own = (record for record in core.store.get([version]) if record.header.member == core.identity.member)
-    return next((body.asset for record in own if (body := filed_of(record, 0).read(Actuation))), "")
+    return next(
+        (body.asset for record in own if (body := filed_of(record, 0).read(MaterializationRecord))), ""
+    )
 
 
-def _exit_time(core: CoalitionCore, row: FiledRecord, output: str) -> int:
+def _exit_time(core: CoalitionCore, row: RecordRow, output: str) -> int:
     """The time of a copy or an export, of the start of an own output, or of a partner's request that may have run."""
     if not output:
         return row.at if row.kind != "intent" or may_have_run(core, row) else 0

@@ -14,8 +14,8 @@ from itertools import islice, product
 from typing import Final, TypeAlias, TypeVar
 
 from comity.attestation.policy.releases import class_within
-from comity.node.client.list_filters import LEFT_OUT_MAX, Listed, Selection
-from comity.node.client.problems import Refused
+from comity.node.client.list_filters import LEFT_OUT_MAX, ListFilter, ListPage
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.listing_quotas import age_of, fair_share, newest_of_each
 from comity.node.store.rows import QUERY_ROWS_MAX
@@ -33,9 +33,9 @@ PLACE_DIGITS: Final = 16
 """Digits of an id that tell entries of one second apart."""
 
 T = TypeVar("T")
-Place: TypeAlias = tuple[int, str]
+SortKey: TypeAlias = tuple[int, str]
 """The place of an entry in a list: its time, and the beginning of an id in hex. The newest is the first."""
-_LATEST: Final[Place] = (INT_MAX, "ff" * DIGEST_BYTES)
+_LATEST: Final[SortKey] = (INT_MAX, "ff" * DIGEST_BYTES)
 """No entry has a later place."""
 
 
@@ -60,18 +60,18 @@ def newest_stored(core: CoalitionCore, kinds: Sequence[str], most: int) -> list[
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class PageCursor:
     """The place where a page begins, and the places of members whose entries begin further back.
 
     The first page shows more of the past of one member than of another. `members` says how much, so that the next pages
     have each of the other entries once.
     """
 
-    place: Place
-    members: Mapping[str, Place] = field(default_factory=dict[str, Place])
+    place: SortKey
+    members: Mapping[str, SortKey] = field(default_factory=dict[str, SortKey])
 
     @classmethod
-    def read(cls, text: str) -> Start:
+    def read(cls, text: str) -> PageCursor:
         """Raises: ValueError: the text is not what `__str__` writes."""
         place, *others = text.split(",")
         return cls(
@@ -86,23 +86,23 @@ class Start:
             ]
         )
 
-    def has(self, member: str, place: Place) -> bool:
+    def has(self, member: str, place: SortKey) -> bool:
         """Whether an entry is on this page or on a later one."""
         return place < min(self.place, self.members.get(member, self.place))
 
-    def after(self, place: Place) -> Start:
+    def after(self, place: SortKey) -> PageCursor:
         """The start of the page that follows an entry."""
-        return Start(place, {member: at for member, at in self.members.items() if at < place})
+        return PageCursor(place, {member: at for member, at in self.members.items() if at < place})
 
 
-def _after_shares(shown: Iterable[tuple[str, Place]]) -> Start:
+def _after_shares(shown: Iterable[tuple[str, SortKey]]) -> PageCursor:
     """The start of the second page. `shown` has the entries of the first page, the newest first."""
     last = dict(shown)
-    return Start(max(last.values()), last).after(max(last.values()))
+    return PageCursor(max(last.values()), last).after(max(last.values()))
 
 
 @dataclass(frozen=True, slots=True)
-class Filter:
+class ResolvedFilter:
     """Compares entries with a selection, each by the facts that are known of it.
 
     Attributes:
@@ -110,16 +110,16 @@ class Filter:
         start: where the page begins; None for the newest entry.
     """
 
-    wanted: Selection
+    wanted: ListFilter
     pattern: str = ""
-    start: Start | None = None
+    start: PageCursor | None = None
 
     @property
     def limit(self) -> int:
         return self.wanted.limit or LISTED_MAX
 
     @classmethod
-    def of(cls, core: CoalitionCore, wanted: Selection, outcomes: Sequence[str] = ()) -> Filter:
+    def of(cls, core: CoalitionCore, wanted: ListFilter, outcomes: Sequence[str] = ()) -> ResolvedFilter:
         """Read a selection for a list whose entries can have these `outcomes` or states.
 
         Raises:
@@ -127,15 +127,15 @@ class Filter:
         """
         if wanted.outcome and wanted.outcome not in outcomes:
             message = f"{wanted.outcome!r:.80} is not a valid outcome or status for this list."
-            raise Refused("form_invalid", message, 422, f"Choose one of: {', '.join(outcomes)}.")
+            raise RequestRefusedError("form_invalid", message, 422, f"Choose one of: {', '.join(outcomes)}.")
         try:
             member, domains = core.identity.member, core.coalitions.domains()
             pattern = wanted.asset and whole_pattern(
                 wanted.asset, member=member, domains=domains, of_everybody=True
             )
-            start = Start.read(wanted.before) if wanted.before else None
+            start = PageCursor.read(wanted.before) if wanted.before else None
         except (ConfigError, ValueError) as exc:
-            raise Refused("form_invalid", f"Invalid filter: {exc}", 422) from exc
+            raise RequestRefusedError("form_invalid", f"Invalid filter: {exc}", 422) from exc
         return cls(wanted, pattern, start)
 
     def of_assets(self, assets: Iterable[str]) -> bool:
@@ -163,8 +163,8 @@ class Filter:
 
 
 def page_of_records(
-    core: CoalitionCore, kinds: Sequence[str], chosen: Filter, row: Callable[[SignedRecord], object]
-) -> Listed:
+    core: CoalitionCore, kinds: Sequence[str], chosen: ResolvedFilter, row: Callable[[SignedRecord], object]
+) -> ListPage:
     """One page of stored records, the newest first.
 
     Without a selection the page has fair shares, like `newest_stored`. The next pages have every other record once.
@@ -173,15 +173,15 @@ def page_of_records(
         row: returns the entry for a record; None if it is not wanted.
     """
     wanted = chosen.wanted
-    if wanted == Selection():
+    if wanted == ListFilter():
         shown = newest_stored(core, kinds, LISTED_MAX)
         more = any(islice(_stored(core, kinds, "", _LATEST), LISTED_MAX, None))
         rows = [entry for record in shown if (entry := row(record)) is not None]
         if not more:
-            return Listed(rows)
+            return ListPage(rows)
         following = _after_shares((record.header.member, _place(record)) for record in shown)
-        return Listed(rows, str(following), _count_left(core, kinds, 0, _LATEST, len(shown)))
-    rows, start = list[object](), chosen.start or Start(_LATEST)
+        return ListPage(rows, str(following), _count_left(core, kinds, 0, _LATEST, len(shown)))
+    rows, start = list[object](), chosen.start or PageCursor(_LATEST)
     following = start
     for looked_at, record in enumerate(_candidates(core, kinds, chosen, start.place)):
         if record.header.at < wanted.since:
@@ -189,16 +189,18 @@ def page_of_records(
         is_new = start.has(record.header.member, _place(record))
         entry = row(record) if is_new and looked_at < LOOKED_AT_MAX else None
         if looked_at == LOOKED_AT_MAX or (entry is not None and len(rows) == chosen.limit):
-            is_counted = not following.members and replace(wanted, since=0, before="", limit=0) == Selection()
+            is_counted = (
+                not following.members and replace(wanted, since=0, before="", limit=0) == ListFilter()
+            )
             left_out = _count_left(core, kinds, wanted.since, following.place) if is_counted else 0
-            return Listed(rows, str(following), left_out)
+            return ListPage(rows, str(following), left_out)
         if entry is not None:
             rows.append(entry)
         following = start.after(_place(record))
-    return Listed(rows)
+    return ListPage(rows)
 
 
-def _count_left(core: CoalitionCore, kinds: Sequence[str], since: int, start: Place, shown: int = 0) -> int:
+def _count_left(core: CoalitionCore, kinds: Sequence[str], since: int, start: SortKey, shown: int = 0) -> int:
     """How many stored records are left out from a place on, without those that are `shown`."""
     before, most = (start[0], bytes.fromhex(start[1])), LEFT_OUT_MAX + 1
     count = sum(core.store.count(k, since=since, before=before, limit=most + shown) for k in kinds)
@@ -206,25 +208,25 @@ def _count_left(core: CoalitionCore, kinds: Sequence[str], since: int, start: Pl
 
 
 def page_of_rows(
-    rows: Iterable[T], place: Callable[[T], Place], member_of: Callable[[T], str], chosen: Filter
-) -> Listed:
+    rows: Iterable[T], place: Callable[[T], SortKey], member_of: Callable[[T], str], chosen: ResolvedFilter
+) -> ListPage:
     """One page of entries that are all in memory, the newest first. Otherwise like `page_of_records`."""
-    start = chosen.start or Start(_LATEST)
+    start = chosen.start or PageCursor(_LATEST)
     wanted = [e for e in rows if place(e)[0] >= chosen.wanted.since and start.has(member_of(e), place(e))]
     newest = sorted(wanted, key=place, reverse=True)
     if len(newest) <= chosen.limit:
-        return Listed(newest)
-    if chosen.wanted == Selection():
+        return ListPage(newest)
+    if chosen.wanted == ListFilter():
         shown = sorted(fair_share(newest, member_of, LISTED_MAX), key=place, reverse=True)
         following = _after_shares((member_of(row), place(row)) for row in shown)
     else:
         shown = newest[: chosen.limit]
         following = start.after(place(shown[-1]))
-    return Listed(shown, str(following), min(LEFT_OUT_MAX + 1, len(newest) - len(shown)))
+    return ListPage(shown, str(following), min(LEFT_OUT_MAX + 1, len(newest) - len(shown)))
 
 
 def _candidates(
-    core: CoalitionCore, kinds: Sequence[str], chosen: Filter, start: Place
+    core: CoalitionCore, kinds: Sequence[str], chosen: ResolvedFilter, start: SortKey
 ) -> Iterator[SignedRecord]:
     """The intents, or the decisions, that may be wanted, from a place on and the newest first.
 
@@ -252,13 +254,13 @@ def _candidates(
     return iter(sorted(decisions.values(), key=age_of, reverse=True))
 
 
-def _stored(core: CoalitionCore, kinds: Sequence[str], member: str, start: Place) -> Iterator[SignedRecord]:
+def _stored(core: CoalitionCore, kinds: Sequence[str], member: str, start: SortKey) -> Iterator[SignedRecord]:
     """The stored records of some kinds from a place on, the newest first."""
     of_kind = partial(core.store.of_kind, coalition=core.coalition, member=member or None)
     return heapq.merge(*(_paged(partial(of_kind, kind), start) for kind in kinds), key=age_of, reverse=True)
 
 
-def _paged(query: Callable[..., list[SignedRecord]], start: Place) -> Iterator[SignedRecord]:
+def _paged(query: Callable[..., list[SignedRecord]], start: SortKey) -> Iterator[SignedRecord]:
     """All answers from a place on to a query of the store that takes `before` and `limit`."""
     before = (start[0], bytes.fromhex(start[1]))
     while True:
@@ -269,20 +271,20 @@ def _paged(query: Callable[..., list[SignedRecord]], start: Place) -> Iterator[S
         before = age_of(page[-1])
 
 
-def _place(record: SignedRecord) -> Place:
+def _place(record: SignedRecord) -> SortKey:
     return place_of(record.header.at, record.id.hex())
 
 
-def place_of(at: int, record: str) -> Place:
+def place_of(at: int, record: str) -> SortKey:
     """The place of an entry in its list, by its time and the id of its record in hex."""
     return at, record[:PLACE_DIGITS]
 
 
-def _format_place(place: Place) -> str:
+def _format_place(place: SortKey) -> str:
     """A place as `Selection.before` names it."""
     return f"{place[0]}-{place[1]}"
 
 
-def _read_place(text: str) -> Place:
+def _read_place(text: str) -> SortKey:
     at, _, digits = text.partition("-")
     return min(int(at), INT_MAX), bytes.fromhex(digits).hex()

@@ -16,31 +16,36 @@ from typing import Final, TypeVar
 import msgspec
 
 from comity.attestation.evaluation.claims import columns_outside
-from comity.attestation.evaluation.evaluation_context import Case, CompiledPolicy, Fault, Governance
+from comity.attestation.evaluation.evaluation_context import (
+    CompiledPolicy,
+    EvaluationContext,
+    EvaluationFault,
+    Governance,
+)
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.stricter_policies import columns_listed
 from comity.node.client.governance_schemas import (
-    DecisionTrialAnswer,
-    DecisionTrialForm,
-    DraftForm,
-    OtherDecision,
-    UnjudgedDecision,
+    ChangedDecision,
+    DecisionTrialRequest,
+    DecisionTrialResponse,
+    DraftPolicies,
+    UnevaluatedDecision,
 )
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import governance_in
 from comity.node.derived_state.cause_display import causes_shown
 from comity.node.messages.coded_reasons import obligation_form
 from comity.node.views.evaluation_traces import case_behind, missing_behind
 from comity.node.views.outdated_assets import outdated_assets
-from comity.protocol.bodies.execution import Actuation, ItemClass, Vote
+from comity.protocol.bodies.execution import MaterializationRecord, PartitionGroup, Vote
 from comity.protocol.bodies.governance import Policy, Taxonomy
 from comity.protocol.bodies.outcome import Outcome
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.protocol.serialization.encoding import Form, decode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.name_escaping import column_as_written
@@ -50,10 +55,10 @@ PAGE_DECISIONS: Final = 10
 """Decisions of one page. Votes wait while a page is judged."""
 _KINDS: Final = ("permit", "refusal")
 
-F = TypeVar("F", bound=Form)
+F = TypeVar("F", bound=CanonicalStruct)
 
 
-def drafted(core: CoalitionCore, draft: DraftForm) -> Governance:
+def drafted(core: CoalitionCore, draft: DraftPolicies) -> Governance:
     """The governance in force with the policies of a draft.
 
     Raises:
@@ -67,9 +72,9 @@ def drafted(core: CoalitionCore, draft: DraftForm) -> Governance:
             rules = compile_rules(policy.rules)
             bundles.append(CompiledPolicy(sha256(data), policy, rules, current.edition, core.coalition))
         except DecodeError as exc:
-            raise Refused("form_invalid", str(exc), 422) from exc
+            raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     if not bundles:
-        raise Refused("form_invalid", "`draft.policies` must contain at least one policy.", 422)
+        raise RequestRefusedError("form_invalid", "`draft.policies` must contain at least one policy.", 422)
     taxonomy = _body(draft.taxonomy, Taxonomy)[1] if draft.taxonomy else current.taxonomy
     return replace(current, taxonomy=taxonomy, bundles=tuple(bundles))
 
@@ -79,10 +84,12 @@ def _body(text: str, form: type[F]) -> tuple[bytes, F]:
         data = base64.b64decode(text, validate=True)
         return data, decode(data, form, BODY_BYTES_MAX)
     except (ValueError, DecodeError) as exc:
-        raise Refused("form_invalid", f"Invalid {form.__name__.lower()} body: {exc}", 422) from exc
+        raise RequestRefusedError(
+            "form_invalid", f"Invalid {form.__name__.lower()} body: {exc}", 422
+        ) from exc
 
 
-def core_under(core: CoalitionCore, draft: DraftForm) -> CoalitionCore:
+def core_under(core: CoalitionCore, draft: DraftPolicies) -> CoalitionCore:
     """The core as if a draft were in force. Use it for dry runs only.
 
     Raises:
@@ -96,7 +103,7 @@ def core_under(core: CoalitionCore, draft: DraftForm) -> CoalitionCore:
 # Past decisions
 
 
-def try_decisions(core: CoalitionCore, form: DecisionTrialForm) -> DecisionTrialAnswer:
+def try_decisions(core: CoalitionCore, form: DecisionTrialRequest) -> DecisionTrialResponse:
     """Judge a page of past decisions again, and name those that would have been others under a draft.
 
     Each is judged on the records that its votes rested on, under the epoch of its time.
@@ -106,20 +113,20 @@ def try_decisions(core: CoalitionCore, form: DecisionTrialForm) -> DecisionTrial
     """
     supposed = core_under(core, form.draft)
     decisions, following = _page(core, form)
-    others: list[OtherDecision] = []
-    unjudged: list[UnjudgedDecision] = []
+    others: list[ChangedDecision] = []
+    unjudged: list[UnevaluatedDecision] = []
     for record in decisions:
         trial = _try_decision(core, record, supposed)
-        if isinstance(trial, UnjudgedDecision):
+        if isinstance(trial, UnevaluatedDecision):
             unjudged.append(trial)
         else:
             others += trial
     draft = supposed.holdings.governance()
     outdated = outdated_assets(core, draft) if draft is not None and not form.before else []
-    return DecisionTrialAnswer(len(decisions) - len(unjudged), others, unjudged, following, outdated)
+    return DecisionTrialResponse(len(decisions) - len(unjudged), others, unjudged, following, outdated)
 
 
-def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedRecord], str]:
+def _page(core: CoalitionCore, form: DecisionTrialRequest) -> tuple[list[SignedRecord], str]:
     """The newest decisions before a place, permits first, and the place of the next page."""
     kind, before = _KINDS[0], None
     if form.before:
@@ -130,7 +137,7 @@ def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedReco
         except ValueError:
             before = None
         if kind not in _KINDS or (place and before is None):
-            raise Refused(
+            raise RequestRefusedError(
                 "form_invalid",
                 "The pagination cursor `before` must be the `next` value from a previous page.",
                 422,
@@ -144,29 +151,32 @@ def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedReco
 
 def _try_decision(
     core: CoalitionCore, record: SignedRecord, supposed: CoalitionCore
-) -> list[OtherDecision] | UnjudgedDecision:
+) -> list[ChangedDecision] | UnevaluatedDecision:
     """The outputs that the draft in `supposed` would decide otherwise, or why the decision cannot be judged."""
     decision, named = core.holdings.get(record.id), record.id.hex()
     if not is_decision(decision):
-        return UnjudgedDecision(named, "records_missing", "the decision no longer passes verification")
+        return UnevaluatedDecision(named, "records_missing", "the decision no longer passes verification")
     vote = _own_or_first_vote(core, decision.body.votes)
     if vote is None or missing_behind(core, vote):
-        return UnjudgedDecision(
+        return UnevaluatedDecision(
             named, "records_missing", "this node is missing records that the votes were based on"
         )
     case, draft = case_behind(core, vote), supposed.holdings.governance()
     if case is None or draft is None:
-        return UnjudgedDecision(
+        return UnevaluatedDecision(
             named, "governance_missing", "this node does not have the epoch in which the decision was made"
         )
     then = replace(case.governance, taxonomy=draft.taxonomy, bundles=draft.bundles)
     asked_then = case.intent.body.classes
     case = _asked_under(case, then)
     judgement = judge(case)
-    if isinstance(judgement, Fault):
-        return UnjudgedDecision(named, judgement.code, judgement.detail)
-    read = [version.body.asset for version in core.holdings.get_all(case.intent.body.inputs(), Actuation)]
-    other = partial(OtherDecision, named, decision.header.at, decision.member)
+    if isinstance(judgement, EvaluationFault):
+        return UnevaluatedDecision(named, judgement.code, judgement.detail)
+    read = [
+        version.body.asset
+        for version in core.holdings.get_all(case.intent.body.inputs(), MaterializationRecord)
+    ]
+    other = partial(ChangedDecision, named, decision.header.at, decision.member)
     if not any(map(draft.governs, [*read, *(group.asset for group in case.intent.body.classes)])):
         return [
             other(group.asset, was.outcome.mode.value, "ungoverned")
@@ -189,14 +199,14 @@ def _try_decision(
     ]
 
 
-def _asked_under(case: Case, governance: Governance) -> Case:
+def _asked_under(case: EvaluationContext, governance: Governance) -> EvaluationContext:
     """The case as the same step would ask under another governance.
 
     If a definition declares no columns, the node asks for those that the policy lists. An intent does not tell where
     its columns are from: they count as the policy's if they are the same.
     """
 
-    def asked(group: ItemClass) -> ItemClass:
+    def asked(group: PartitionGroup) -> PartitionGroup:
         listed = governance.list_for(group.asset)
         if listed is not None:
             return msgspec.structs.replace(group, columns=listed, listed=True)
@@ -223,27 +233,27 @@ def _own_or_first_vote(core: CoalitionCore, votes: Iterable[bytes]) -> VerifiedR
     return first
 
 
-def _columns_lost(was: Outcome, asked: ItemClass, then: Outcome, group: ItemClass) -> list[str]:
+def _columns_lost(was: Outcome, asked: PartitionGroup, then: Outcome, group: PartitionGroup) -> list[str]:
     """The columns that only the second outcome withholds, or whose class alone does not list them."""
     unlisted = {name for name in asked.columns if group.columns and name not in group.columns}
     withheld = (_withheld(then, group) | unlisted) - _withheld(was, asked)
     return [column_as_written(n) for n in dict.fromkeys((*asked.columns, *group.columns)) if n in withheld]
 
 
-def _withheld(outcome: Outcome, group: ItemClass) -> set[str]:
+def _withheld(outcome: Outcome, group: PartitionGroup) -> set[str]:
     """The declared columns that an outcome withholds. If nothing may be made, its causes name them."""
     outside = columns_outside(outcome.extent, group.columns) if outcome.extent.items else []
     named = {name for cause in outcome.causes for name in str(cause.parameters.get("columns", "")).split(",")}
     return named.intersection(group.columns).union(outside)
 
 
-def _effect_on_step(outcome: Outcome, group: ItemClass) -> tuple[object, ...]:
+def _effect_on_step(outcome: Outcome, group: PartitionGroup) -> tuple[object, ...]:
     """The parts of an outcome that a step notices. Rules with other names can decide the same."""
     withheld = columns_outside(outcome.extent, group.columns) if outcome.extent.items else []
     return outcome.mode, outcome.extent.items, withheld, outcome.obligations
 
 
-def _extra_terms(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[TermForm]:
+def _extra_terms(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[CodedReason]:
     """The causes and obligations of one outcome that another one lacks, in the words of a core's policies."""
     return [
         *causes_shown(core, [cause for cause in outcome.causes if cause not in other.causes]),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.node.core.core import CoalitionCore
 from comity.node.views import fact_formatting as words
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, Question, asset_of, offer_named
+from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, PooledQuery, asset_of, offer_named
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
@@ -13,7 +13,7 @@ def question_facts(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[
     """The lines for each label; empty unless the intent makes an answer or pooled figures."""
     code = intent.body.code
     core = core.coalitions.holder(code.digest, core)
-    question = core.holdings.get(code.digest, Question)
+    question = core.holdings.get(code.digest, PooledQuery)
     if question is None:
         return {}
     body = question.body

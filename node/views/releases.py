@@ -17,11 +17,17 @@ from comity.attestation.state_machines.releases import (
     subject_of,
 )
 from comity.node.access_checks.authorization import unmet_by
-from comity.node.access_checks.copy_status import Result, all_results, copy_causes, copy_request, results_in
+from comity.node.access_checks.copy_status import (
+    CopyStatus,
+    all_results,
+    copy_causes,
+    copy_request,
+    results_in,
+)
 from comity.node.access_checks.request import Remedy
 from comity.node.client.governance_schemas import copy_codes
 from comity.node.client.json_values import plain_term
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.derived_state.approvers import signer_name
@@ -35,7 +41,7 @@ from comity.node.messages.pooled import PADDED
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.intents_and_decisions import intent_row
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
 if TYPE_CHECKING:
@@ -52,13 +58,13 @@ def releases(core: CoalitionCore) -> list[ReleaseEntry]:
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
 
 
-def waiting_results(core: CoalitionCore, enough: int) -> list[Result]:
+def waiting_results(core: CoalitionCore, enough: int) -> list[CopyStatus]:
     """The results that wait until a person of this organization approves them, the newest of a slot first.
 
     Args:
         enough: versions of one asset after which its earlier partitions are not read. Each takes a millisecond.
     """
-    results: list[Result] = []
+    results: list[CopyStatus] = []
     versions: defaultdict[str, set[bytes]] = defaultdict(set)
     for head in reversed(list(own_slots(core))):
         if len(versions[head.asset]) >= enough:
@@ -91,7 +97,7 @@ def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
     if governance is None or own is None or not any(bundle.policy.releases for bundle in governance.bundles):
         return []
-    needs: dict[str, list[TermForm]] = {}
+    needs: dict[str, list[CodedReason]] = {}
     newest = _newest_versions(core, own.namespaces)
     for asset, member, lacks in _awaiting_agreement(core, newest):
         needs.setdefault(asset, []).extend(copy_lacks(asset, member, lacks))
@@ -109,7 +115,9 @@ def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     return list(rows.values())
 
 
-def copies_lacking(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> list[BridgeRefusal]:
+def copies_lacking(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> list[BridgeRefusal]:
     """Why partners get no copy of a version now: those that it waits for or that were refused, or else by releases."""
     asset, asked = version.body.asset, core.holdings.get(version.body.intent, Intent)
     if version.member != core.identity.member or asked is None:
@@ -118,7 +126,7 @@ def copies_lacking(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> l
     waiting = {to for holder, twin in records for to in recipients_waited_for(holder.holdings, twin)}
     recipients = {to for to in waiting if not is_copied(core, version, to)}
     recipients |= core.coalitions.held_back.get((asset, version.body.partition), set())
-    causes: dict[bool, list[TermForm]] = {False: [], True: []}
+    causes: dict[bool, list[CodedReason]] = {False: [], True: []}
     has_releases = any(bundle.policy.releases for bundle in core.policies)
     for to in sorted(recipients or {member for _, member, _ in _awaiting_agreement(core, {asset: version})}):
         if not has_releases and any(holder is not core for holder, _ in sharing(core, version, to)):
@@ -150,21 +158,25 @@ def copies_lacking(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> l
     ]
 
 
-def _newest_versions(core: CoalitionCore, domains: Iterable[str]) -> dict[str, VerifiedRecord[Actuation]]:
+def _newest_versions(
+    core: CoalitionCore, domains: Iterable[str]
+) -> dict[str, VerifiedRecord[MaterializationRecord]]:
     """By asset: a version that counts. For an asset with partitions, it is that of the last partition."""
-    by_asset: dict[str, VerifiedRecord[Actuation]] = {}
+    by_asset: dict[str, VerifiedRecord[MaterializationRecord]] = {}
     realm = usual_realm(core)
     for domain in domains:
         for heads in heads_by_asset(core.store, filed_as(domain, realm), core.coalition):
             stands = next(filter(None, (standing(core.holdings, head) for head in reversed(heads))), None)
-            version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+            version = (
+                core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
+            )
             if version is not None:
                 by_asset[version.body.asset] = version
     return by_asset
 
 
 def _agreement_rows(
-    core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]
+    core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[ReleaseEntry]:
     names = {subject_of(asset): asset for asset in newest}
     own = core.store.of_kind("observation", coalition=core.coalition, member=core.identity.member)
@@ -223,12 +235,12 @@ def _result_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
             yield row
 
 
-def _classes(version: VerifiedRecord[Actuation]) -> list[str]:
+def _classes(version: VerifiedRecord[MaterializationRecord]) -> list[str]:
     return list(version.header.governance.data_classes) if version.header.governance is not None else []
 
 
 def _waiting_rows(
-    core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]
+    core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[ReleaseEntry]:
     for asset, member, lacks in _awaiting_agreement(core, newest):
         yield {
@@ -244,7 +256,7 @@ def _waiting_rows(
 
 
 def _awaiting_agreement(
-    core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]
+    core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
     own = core.identity.member

@@ -12,7 +12,7 @@ from comity.node.derived_state.approvers import approvals_of, author_of, why_not
 from comity.node.derived_state.code_reviews import changes_between, code_of_intent
 from comity.node.derived_state.intent_status import governance_at
 from comity.node.views import fact_formatting as words
-from comity.node.views.request_data import Data, data_read
+from comity.node.views.request_data import DataSummary, data_read
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.decision_inputs.code_reviews import REVIEWED
 from comity.protocol.serialization.toml_values import date_of
@@ -47,7 +47,7 @@ def _day(seconds: int) -> str:
 
 
 def changes(
-    core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent], read: Sequence[Data]
+    core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent], read: Sequence[DataSummary]
 ) -> list[str]:
     """The lines that compare a request with the last approved one for its first output."""
     asset, until = intent.body.classes[0].asset, (intent.header.at + 1, b"")
@@ -72,7 +72,7 @@ def _difference_lines(
     old: VerifiedRecord[Intent],
     approval: VerifiedRecord[Observation],
     new: VerifiedRecord[Intent],
-    read: Sequence[Data],
+    read: Sequence[DataSummary],
 ) -> list[str]:
     then, was, now = governance_at(core, approval.header.at) or governance, old.body, new.body
     a, b = _aspects(was, data_read(core, then, old)), _aspects(now, read)
@@ -119,7 +119,7 @@ def _difference_lines(
     ]
 
 
-def _aspects(intent: Intent, read: Sequence[Data]) -> dict[str, dict[str, None]]:
+def _aspects(intent: Intent, read: Sequence[DataSummary]) -> dict[str, dict[str, None]]:
     """The sets in which two requests are compared, each in its order. A column has its asset before it."""
     groups = intent.classes
     aspects = {

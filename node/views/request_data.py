@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.attestation.evaluation.claims import PermittedClass, read_version
+from comity.attestation.evaluation.claims import PermittedGroup, read_version
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import labels_of
 from comity.node.coalition.personal_column_names import looking_personal
@@ -15,7 +15,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
 from comity.node.derived_state.class_obligations import keyed_obligations
 from comity.node.views import fact_formatting as words
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup
 from comity.protocol.decision_inputs.column_classes import PLAIN, classes_withheld, keys_of
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, columns_of
@@ -33,7 +33,7 @@ _ANY: Final = "The request does not declare any columns, so the step can add col
 
 
 @dataclass(frozen=True, slots=True)
-class Data:
+class DataSummary:
     """Versions of one asset that are alike. The asset is empty if the node does not know its name.
 
     Attributes:
@@ -52,7 +52,7 @@ class Data:
     limit: str = ""
 
 
-def data_of(governance: Governance, asset: str, state: GovernanceState, names: Sequence[str]) -> Data:
+def data_of(governance: Governance, asset: str, state: GovernanceState, names: Sequence[str]) -> DataSummary:
     rules = (bundle.rule_for(asset) for bundle in governance.bundles if asset)
     listed = {entry.name: entry.column_class for rule in rules if rule for entry in rule.classed()}
     labels = labels_of(governance, state.column_classes, names or listed, asset)
@@ -65,16 +65,16 @@ def data_of(governance: Governance, asset: str, state: GovernanceState, names: S
         # A state has only keys of the names, but it says which classes there are.
         unnamed = {entry.column_class for entry in state.column_classes} - {name for _, name in columns}
         columns += tuple(("", name) for name in sorted(unnamed))
-    return Data(asset, state.owners, state.data_classes, columns, bool(names))
+    return DataSummary(asset, state.owners, state.data_classes, columns, bool(names))
 
 
 def data_written(
     governance: Governance,
-    group: ItemClass,
+    group: PartitionGroup,
     state: GovernanceState,
-    permitted: PermittedClass | None,
-    read: Sequence[Data],
-) -> Data:
+    permitted: PermittedGroup | None,
+    read: Sequence[DataSummary],
+) -> DataSummary:
     """One output. If it declares no columns, it may have each column that is read and not withheld, and any other."""
     data = data_of(governance, group.asset, state, permitted.columns_kept() if permitted else group.columns)
     terms = keyed_obligations(permitted) if permitted else []
@@ -93,7 +93,7 @@ def data_written(
 
 
 def columns_withheld(
-    permits: Iterable[tuple[CoalitionCore, PermittedClass]], read: Sequence[Data]
+    permits: Iterable[tuple[CoalitionCore, PermittedGroup]], read: Sequence[DataSummary]
 ) -> list[str]:
     """The columns that the permits of some coalitions withhold from one output.
 
@@ -109,10 +109,13 @@ def columns_withheld(
     return list(dict.fromkeys(withheld))
 
 
-def data_read(core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]) -> list[Data]:
+def data_read(
+    core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]
+) -> list[DataSummary]:
     """The inputs of an intent. The writer's own node also knows the data behind a crossing."""
     inputs = [
-        _of_version(core, governance, core.holdings.get(i, Actuation)) for i in sorted(intent.body.inputs())
+        _of_version(core, governance, core.holdings.get(i, MaterializationRecord))
+        for i in sorted(intent.body.inputs())
     ]
     behind = crossed_by(core, intent.id) if intent.member == core.identity.member else {}
     for crossing in {part.origin: part for group in intent.body.classes for part in group.crossings}.values():
@@ -127,19 +130,19 @@ def data_read(core: CoalitionCore, governance: Governance, intent: VerifiedRecor
 
 
 def _of_version(
-    core: CoalitionCore, governance: Governance, version: VerifiedRecord[Actuation] | None
-) -> Data:
+    core: CoalitionCore, governance: Governance, version: VerifiedRecord[MaterializationRecord] | None
+) -> DataSummary:
     if version is None or version.header.governance is None:
-        return Data("", (), (), (), is_known=False)
+        return DataSummary("", (), (), (), is_known=False)
     names: Sequence[str] = version.body.content.columns
     if not names and (permitted := read_version(version.body, core.holdings.get)):
         names = permitted.columns_kept()
     return data_of(governance, version.body.asset, version.header.governance, names)
 
 
-def described(batches: Sequence[Data], unknown: str = "") -> Iterator[str]:
+def described(batches: Sequence[DataSummary], unknown: str = "") -> Iterator[str]:
     """Lines on each of few assets, or on many together. `unknown` is the line for versions without columns."""
-    of_asset: defaultdict[str, list[Data]] = defaultdict(list)
+    of_asset: defaultdict[str, list[DataSummary]] = defaultdict(list)
     for batch in batches:
         of_asset[batch.asset].append(batch)
     for some in of_asset.values() if len(of_asset) <= words.ASSETS_MAX else [batches]:
@@ -148,7 +151,7 @@ def described(batches: Sequence[Data], unknown: str = "") -> Iterator[str]:
         owners = words.row(sorted({owner for data in some for owner in data.owners}))
         classes = words.row(map(words.name, sorted({name for data in some for name in data.classes})))
         yield f"{named}: {classes or 'unclassified'} data owned by {owners or 'unknown members'}."
-        alike = defaultdict[tuple[bool, str], list[Data]](list)
+        alike = defaultdict[tuple[bool, str], list[DataSummary]](list)
         for data in sorted(some, key=lambda data: not data.is_known):
             alike[data.is_known, data.limit if data.is_known else data.limit or unknown].append(data)
         for (is_known, line), part in alike.items():
@@ -162,7 +165,7 @@ def described(batches: Sequence[Data], unknown: str = "") -> Iterator[str]:
             yield from _columns(part, "" if is_known else " that may be present")
 
 
-def _columns(some: Sequence[Data], perhaps: str) -> Iterator[str]:
+def _columns(some: Sequence[DataSummary], perhaps: str) -> Iterator[str]:
     """A line for each class of columns, so that many columns without a class push no classed one out of the row."""
     of_class: defaultdict[str, list[str]] = defaultdict(list)
     replaced, guessed = dict[str, bool](), list[str]()

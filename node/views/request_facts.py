@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.evaluation.claims import PermittedClass, permitted_classes
-from comity.attestation.evaluation.evaluation_context import Case, Governance, Judgement
+from comity.attestation.evaluation.claims import PermittedGroup, permitted_classes
+from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, Governance
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.evaluation.unblocking_needs import merge_assumed, supposing
 from comity.attestation.policy.releases import releasable
@@ -28,9 +28,9 @@ from comity.node.views import fact_formatting as words
 from comity.node.views.evaluation_traces import case_behind, missing_behind
 from comity.node.views.pooled_query_facts import question_facts
 from comity.node.views.request_changes import changes, code_lines
-from comity.node.views.request_data import Data, columns_withheld, data_read, data_written, described
-from comity.protocol.bodies.execution import Claim, ClassJudgement, Intent, ItemClass, Permit, Vote
-from comity.protocol.bodies.outcome import Mode
+from comity.node.views.request_data import DataSummary, columns_withheld, data_read, data_written, described
+from comity.protocol.bodies.execution import Claim, GroupEvaluation, Intent, PartitionGroup, Permit, Vote
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import LIFT_SET_MAX
@@ -56,7 +56,7 @@ def request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
     read = data_read(core, governance, intent)
     limits, readers = list[tuple[str, list[str]]](), list[tuple[str, tuple[str, ...]]]()
     # Many outputs are described together, but only those that go to the same recipients.
-    written: dict[tuple[str, ...], list[Data]] = {}
+    written: dict[tuple[str, ...], list[DataSummary]] = {}
     others = {other: _permits(other, twin) for other, twin in together(core, intent.id) if other is not core}
     for group, state, permitted in _outputs(core, governance, intent):
         permits = [(core, permitted)] if permitted else []
@@ -119,7 +119,7 @@ def _requester(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
 
 def _outputs(
     core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]
-) -> list[tuple[ItemClass, GovernanceState, PermittedClass | None]]:
+) -> list[tuple[PartitionGroup, GovernanceState, PermittedGroup | None]]:
     """Each output with its state, and with what its permit allows, or would allow once all needs are met."""
     groups, decision, vote = intent.body.classes, newest_decision(core, intent), own_vote(core, intent.id)
     judged = vote.body.judgements if vote is not None else ()
@@ -131,7 +131,7 @@ def _outputs(
         claims = tuple(
             Claim(index, part.outcome.mode, part.outcome.extent, part.state, part.outcome.obligations)
             for index, part in enumerate(judged)
-            if part.outcome.mode.rank >= Mode.RESTRICT.rank
+            if part.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
         )
     permitted = {
         e.claim.index: e for e in permitted_classes(intent.body, (c for c in claims if c.index < len(groups)))
@@ -144,7 +144,7 @@ def _outputs(
     ]
 
 
-def _permits(core: CoalitionCore, intent_id: bytes) -> dict[str, PermittedClass | None]:
+def _permits(core: CoalitionCore, intent_id: bytes) -> dict[str, PermittedGroup | None]:
     """By output: what another coalition of the writer's node permits, or would permit."""
     intent, governance = core.holdings.get(intent_id, Intent), core.holdings.governance()
     outputs = _outputs(core, governance, intent) if intent is not None and governance is not None else ()
@@ -158,10 +158,10 @@ def _with_policy_classes(governance: Governance, asset: str, state: GovernanceSt
 
 
 @lru_cache(maxsize=FORESEEN_MAX)
-def _judged_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJudgement, ...]:
+def _judged_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[GroupEvaluation, ...]:
     """The judgement of a vote's case if its needs were met, and the further needs that show only then."""
     vote = core.holdings.get(vote_id, Vote)
-    case: Case | None = case_behind(core, vote) if vote is not None else None
+    case: EvaluationContext | None = case_behind(core, vote) if vote is not None else None
     if vote is None or case is None:
         return ()
     judged = vote.body.judgements
@@ -170,13 +170,13 @@ def _judged_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJu
             case.granted, supposing(need for part in judged for need in part.outcome.needs)
         )
         again = judge(replace(case, granted=granted)) if granted != case.granted else None
-        if not isinstance(again, Judgement):
+        if not isinstance(again, Evaluation):
             break
         judged, case = again.classes, replace(case, granted=granted)
     return judged
 
 
-def _duties(permits: Sequence[PermittedClass], withheld: Sequence[str], *, is_waiting: bool) -> list[str]:
+def _duties(permits: Sequence[PermittedGroup], withheld: Sequence[str], *, is_waiting: bool) -> list[str]:
     """The duties of the step for one output. Only records of the result say whether it has met them."""
     if not permits:
         unknown = (
@@ -198,7 +198,7 @@ def _reader_lines(
     core: CoalitionCore,
     governance: Governance,
     intent: VerifiedRecord[Intent],
-    group: ItemClass,
+    group: PartitionGroup,
     state: GovernanceState,
 ) -> Iterator[str]:
     """The holders of one output, and the members that may get copies. The writer's node asks all its coalitions."""

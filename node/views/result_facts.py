@@ -12,7 +12,7 @@ from typing import Any
 from comity.attestation.evaluation.claims import read_version
 from comity.attestation.policy.releases import EVERYBODY
 from comity.attestation.state_machines.releases import COPY_DECLINED, copy_answers
-from comity.node.access_checks.copy_status import Result, results_in, results_of, why_no_look
+from comity.node.access_checks.copy_status import CopyStatus, results_in, results_of, why_no_look
 from comity.node.client.result_preview_schemas import ResultDetails
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import author_of, credentials_for
@@ -29,7 +29,7 @@ from comity.node.store.head_names import filed_as
 from comity.node.views import fact_formatting as words
 from comity.node.views.pooled_query_facts import question_facts
 from comity.node.views.request_changes import code_lines
-from comity.node.views.request_data import Data, columns_withheld, data_of, data_read, described
+from comity.node.views.request_data import DataSummary, columns_withheld, data_of, data_read, described
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.pooling.records import is_answer
@@ -110,14 +110,14 @@ def _everybody(core: CoalitionCore, version: VersionRecord) -> str:
     return f"other member (currently {others or 'none'})"
 
 
-def _state_shown(core: CoalitionCore, result: Result) -> str:
+def _state_shown(core: CoalitionCore, result: CopyStatus) -> str:
     """A result that its recipient may fetch is only approved until the first fetch."""
     if result.state != "copied":
         return result.state
     return "copied" if has_left(core, result.made, result.to) else "approved"
 
 
-def _recipient_line(core: CoalitionCore, result: Result) -> str:
+def _recipient_line(core: CoalitionCore, result: CopyStatus) -> str:
     who = f"Every {_everybody(core, result.made)}" if result.to == EVERYBODY else result.to
     missing = [f"approval from the authority class {words.name(role)}" for role in result.lacks.approvals]
     missing += (f"consent from {owner}" for owner in result.lacks.owners)
@@ -130,7 +130,7 @@ def _recipient_line(core: CoalitionCore, result: Result) -> str:
     }.get(_state_shown(core, result), f"{who} will not receive a copy: {result.reason}.")
 
 
-def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[Data]) -> Iterator[str]:
+def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[DataSummary]) -> Iterator[str]:
     """The duties of the step in all coalitions that have decided on the version."""
     records = with_twins(core, version)
     permits = [(e, output) for e, twin in records if (output := read_version(twin.body, e.holdings.get))]

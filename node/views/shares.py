@@ -29,9 +29,9 @@ from comity.node.derived_state.shares import RETURN_A_TABLE, file_missing, file_
 from comity.node.derived_state.unconfirmed_restore import restore_refusal, term_of
 from comity.node.messages.copy_causes import copy_lacks
 from comity.node.messages.escaping import word
-from comity.node.node_dir.shared_files import SharedFiles
+from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.views.uses import in_portions
-from comity.protocol.bodies.execution import Actuation, Permit, ShareRelease
+from comity.protocol.bodies.execution import MaterializationRecord, Permit, ShareRelease
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 from comity.protocol.exchange.sealing import keys_subject
 from comity.protocol.serialization.identifiers import member_of
@@ -52,7 +52,7 @@ def relay_words(member: str, relay: str) -> str:
 
 
 def state_of(
-    core: CoalitionCore, files: SharedFiles, asset: str, seen: Mapping[str, PeerConnection]
+    core: CoalitionCore, files: SharedFileStore, asset: str, seen: Mapping[str, PeerConnection]
 ) -> ShareState:
     share = core.shares.get(asset)
     if share is None:
@@ -150,7 +150,7 @@ def _newest_version(core: CoalitionCore, asset: str) -> VersionRecord | None:
     heads = {head.actuation: head for head in core.store.heads(asset, coalition=core.coalition)}
     records = sorted(core.store.get(heads), key=lambda record: record.header.at)
     head = standing(core.holdings, heads[records[-1].id]) if records else None
-    return core.holdings.get(head.actuation, Actuation) if head is not None else None
+    return core.holdings.get(head.actuation, MaterializationRecord) if head is not None else None
 
 
 def _missing_for(core: CoalitionCore, asset: str, newest: VersionRecord | None, member: str) -> list[str]:
@@ -198,7 +198,7 @@ def _last_fetches(core: CoalitionCore, asset: str) -> dict[str, ShareRecipient]:
         member = permit.member if permit is not None else member_of(given.to or "")
         if member in last:
             continue
-        for version in core.holdings.get_all(given.versions[-1:], Actuation):
+        for version in core.holdings.get_all(given.versions[-1:], MaterializationRecord):
             body = version.body
             last[member] = ShareRecipient(
                 member, [], version.id.hex(), body.generation, body.partition, row.at

@@ -34,12 +34,12 @@ from comity.node.derived_state.audit_mode_outcomes import seen_in
 from comity.node.derived_state.record_lookup import target_of
 from comity.node.derived_state.versions import with_twins
 from comity.node.messages.version_states import NOT_REACHED
-from comity.node.store.rows import FiledRecord, in_pages
-from comity.node.views.key_holders import KeyHolders
+from comity.node.store.rows import RecordRow, in_pages
+from comity.node.views.key_holders import KeyHolderCollector
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import (
-    Actuation,
     Intent,
+    MaterializationRecord,
     Observation,
     Permit,
     ShareRelease,
@@ -56,14 +56,14 @@ from comity.protocol.serialization.toml_values import date_of
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import (
-        AssetsMade,
         AssetUse,
         AssetUses,
-        MadeFrom,
+        DerivedAsset,
+        DerivedAssetsResponse,
         OnwardDelivery,
-        OutOfDate,
+        OutOfDateAsset,
         PartnerCopy,
-        ResultLook,
+        ResultPreviewEntry,
     )
 
 _OF_OTHERS: Final = (
@@ -90,7 +90,7 @@ class Period:
 
 
 @dataclass(frozen=True, slots=True)
-class _UseSubject:
+class _UsesTarget:
     """An asset, a partition or a version. `wanted` has the ids of the versions; None means all."""
 
     asset: str
@@ -101,7 +101,7 @@ class _UseSubject:
         return self.wanted is None or not self.wanted.isdisjoint(versions)
 
 
-def _find_subject(core: CoalitionCore, name: str) -> Generator[None, None, _UseSubject]:
+def _find_subject(core: CoalitionCore, name: str) -> Generator[None, None, _UsesTarget]:
     """Find what a name stands for, in the way of `comity lineage`.
 
     Raises:
@@ -111,27 +111,31 @@ def _find_subject(core: CoalitionCore, name: str) -> Generator[None, None, _UseS
     asset = asset_id(core, path)
     known = next(_versions(core, asset), None)
     if known and not partition:
-        return _UseSubject(asset)
+        return _UsesTarget(asset)
     if known and partition:
         ids: set[bytes] = set()
         for page in _versions(core, asset):
-            ids |= {row.id for row in page if (body := row.read(Actuation)) and body.partition == partition}
+            ids |= {
+                row.id
+                for row in page
+                if (body := row.read(MaterializationRecord)) and body.partition == partition
+            }
             yield
         if ids:
-            return _UseSubject(asset, partition, frozenset(ids))
+            return _UsesTarget(asset, partition, frozenset(ids))
     elif (
         _audit_readers(core, asset, Period())
         or core.store.observations(asset)
         or _is_offered_file(core, asset)
     ):
-        return _UseSubject(asset)
+        return _UsesTarget(asset)
     target = target_of(core, name)
     record = core.holdings.get(target)
-    if record is None or not isinstance(record.body, Actuation):
+    if record is None or not isinstance(record.body, MaterializationRecord):
         kind = record.header.kind if record is not None else ""
         missing = f"This node has no record with the ID {target.hex()}."
         raise not_found(target, kind, "an asset or a version", missing, "")
-    return _UseSubject(record.body.asset, record.body.partition, frozenset({target}))
+    return _UsesTarget(record.body.asset, record.body.partition, frozenset({target}))
 
 
 def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
@@ -141,11 +145,11 @@ def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
     return any((group.asset, group.media_type) == (asset, EXTRACT_TYPE) for group in groups)
 
 
-def _versions(core: CoalitionCore, asset: str) -> Iterator[list[FiledRecord]]:
+def _versions(core: CoalitionCore, asset: str) -> Iterator[list[RecordRow]]:
     return in_portions(partial(core.store.versions, core.coalition, asset))
 
 
-def in_portions(query: Callable[[int, int], list[FiledRecord]]) -> Iterator[list[FiledRecord]]:
+def in_portions(query: Callable[[int, int], list[RecordRow]]) -> Iterator[list[RecordRow]]:
     return in_pages(query, PORTION)
 
 
@@ -171,7 +175,7 @@ def _copies(core: CoalitionCore, version: bytes, signer: str = "") -> Iterator[t
 def _approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
     """The people whose approvals of a version the record of its copy names."""
     named = approvals_named(copy)
-    record = core.holdings.get(version, Actuation) if named else None
+    record = core.holdings.get(version, MaterializationRecord) if named else None
     records = with_twins(core, record) if record is not None else []
     about = ((holder, answer) for holder, twin in records for answer in holder.holdings.about(twin.id))
     return sorted({signer_name(holder, answer) for holder, answer in about if answer.id.hex() in named})
@@ -270,7 +274,7 @@ def _find_onward_deliveries(
 class _UsesCollector:
     """The uses of an asset, and its copies, as its records are read."""
 
-    def __init__(self, core: CoalitionCore, named: _UseSubject, period: Period) -> None:
+    def __init__(self, core: CoalitionCore, named: _UsesTarget, period: Period) -> None:
         self._core = core
         self._subject = named
         self._period = period
@@ -283,21 +287,21 @@ class _UsesCollector:
         self._copy_records: dict[tuple[bytes, str, bool], Observation] = {}
         self._slots: dict[bytes, tuple[str, str, int]] = {}
         """By version that is asked about: its writer, partition and generation."""
-        self.looks: list[ResultLook] = []
-        self.keys = KeyHolders(lambda at: at in period)
+        self.looks: list[ResultPreviewEntry] = []
+        self.keys = KeyHolderCollector(lambda at: at in period)
         self._versions: set[bytes] = set()
         self._unbound = 0
         """The number of versions whose records name no content."""
         self._counted: set[tuple[bytes, str]] = set()
         """The intents under which something was made from the asset, each with what was made."""
-        self._requests: dict[bytes, FiledRecord | None] = {}
+        self._requests: dict[bytes, RecordRow | None] = {}
         """The intents that read the asset. None if there is a result, or if the intent is of another time."""
         self._unasked: dict[bytes, int] = {}
         """By intent: the time of an own result without a request before it."""
 
-    def add_version(self, row: FiledRecord) -> None:
+    def add_version(self, row: RecordRow) -> None:
         """Read a version of the asset, and the records of its copies and of looks at it."""
-        body = row.read(Actuation)
+        body = row.read(MaterializationRecord)
         if body is None:
             return
         self._versions.add(row.id)
@@ -315,7 +319,7 @@ class _UsesCollector:
                     {"who": who, "at": at, "partition": body.partition, "generation": body.generation}
                 )
 
-    def add_giving(self, row: FiledRecord) -> None:
+    def add_giving(self, row: RecordRow) -> None:
         """Read a record of keys or of files that the writer's node gave."""
         grant = row.read(ShareRelease) if row.kind == "share_release" else None
         if grant is None:
@@ -347,15 +351,15 @@ class _UsesCollector:
             "fetched": fetched,
         }
 
-    def add_reader(self, row: FiledRecord) -> None:
+    def add_reader(self, row: RecordRow) -> None:
         """Read an intent or an actuation that has a version of the asset among its inputs."""
         if row.kind == "intent":
             self._requests[row.id] = row if row.at in self._period else None
         else:
             self._add_result(row)
 
-    def _add_result(self, row: FiledRecord) -> None:
-        version, heading = row.read(Actuation), row.read_header()
+    def _add_result(self, row: RecordRow) -> None:
+        version, heading = row.read(MaterializationRecord), row.read_header()
         if version is None or heading is None or heading.outcome not in ("promoted", "staged"):
             return
         if self._requests.get(version.intent) is not None:
@@ -397,7 +401,7 @@ class _UsesCollector:
 
     def _count(
         self,
-        row: FiledRecord,
+        row: RecordRow,
         intent: bytes,
         authority: bytes,
         purpose: str,
@@ -454,7 +458,7 @@ def _partner(member: str) -> str:
     return "every member" if member == EVERYBODY else member
 
 
-def may_have_run(core: CoalitionCore, request: FiledRecord) -> bool:
+def may_have_run(core: CoalitionCore, request: RecordRow) -> bool:
     """Whether a step without a result here may have read its inputs.
 
     An own step has begun then. For a partner's step there is a permit, or this organization has voted for it, and no
@@ -478,7 +482,7 @@ def may_have_run(core: CoalitionCore, request: FiledRecord) -> bool:
 # Assets that were made from it
 
 
-def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetsMade | None]:
+def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[DerivedAssetsResponse | None]:
     """The assets that were made from an asset, directly or through several steps, also by partners.
 
     Raises:
@@ -490,8 +494,8 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
         for page in _versions(core, named.asset):
             versions |= {row.id for row in page}
             yield None
-    rows: dict[str, MadeFrom] = {}
-    old: dict[str, OutOfDate] = {}
+    rows: dict[str, DerivedAsset] = {}
+    old: dict[str, OutOfDateAsset] = {}
     yield from _add_all_out_of_date(old, ((core, version) for version in sorted(versions)), period)
     for portion in _descendants(core, dict.fromkeys(versions, named.asset)):
         yield from _add_all_out_of_date(
@@ -517,7 +521,7 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
 
 
 def _add_all_out_of_date(
-    rows: dict[str, OutOfDate], versions: Iterable[tuple[CoalitionCore, bytes]], period: Period
+    rows: dict[str, OutOfDateAsset], versions: Iterable[tuple[CoalitionCore, bytes]], period: Period
 ) -> Iterator[None]:
     reported = (pair for pair in versions if pair[0].holdings.adverse_about({pair[1]}))
     for number, (core, version) in enumerate(reported, 1):
@@ -526,11 +530,13 @@ def _add_all_out_of_date(
             yield
 
 
-def _add_out_of_date(rows: dict[str, OutOfDate], core: CoalitionCore, version: bytes, period: Period) -> None:
+def _add_out_of_date(
+    rows: dict[str, OutOfDateAsset], core: CoalitionCore, version: bytes, period: Period
+) -> None:
     """Add a version if it is out of date, with all that any coalition knows of it."""
     if not out_of_date(core.holdings, version, core.clock.now()):
         return
-    actuation = core.holdings.get(version, Actuation)
+    actuation = core.holdings.get(version, MaterializationRecord)
     if actuation is None or actuation.header.at not in period:
         return
     records = [(holder, twin.id) for holder, twin in with_twins(core, actuation)]
@@ -549,7 +555,9 @@ def _add_out_of_date(rows: dict[str, OutOfDate], core: CoalitionCore, version: b
     # A restored node also looks for copies that it may have forgotten, and signs that it found none.
     was_copied = bool(copied) or any(record.body.parameters.get("files") for record in in_exchange)
     asset, none = actuation.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
-    entry = rows.setdefault(asset, cast("OutOfDate", {"asset": asset, "member": writer, "had": [], **none}))
+    entry = rows.setdefault(
+        asset, cast("OutOfDateAsset", {"asset": asset, "member": writer, "had": [], **none})
+    )
     entry["had"] = sorted({*entry["had"], writer, *(member for member, _ in copies), *had})
     entry["versions"] += 1
     entry["copied"] += was_copied
@@ -567,8 +575,8 @@ class _Descendant:
     """
 
     holder: CoalitionCore
-    row: FiledRecord
-    made: Actuation
+    row: RecordRow
+    made: MaterializationRecord
     source: str
     steps: int
     is_new: bool
@@ -583,7 +591,7 @@ def _descendants(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[
         further: list[tuple[CoalitionCore, bytes, str]] = []
         for number, (holder, used, source) in enumerate(nearest):
             for row in chain.from_iterable(in_portions(partial(holder.store.made_from, used))):
-                body = row.read(Actuation)
+                body = row.read(MaterializationRecord)
                 if body is None:
                     continue
                 # An own version may have a record in several coalitions.
@@ -604,13 +612,13 @@ def _descendants(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[
 def _used_as(core: CoalitionCore, version: bytes, asset: str) -> Iterator[tuple[CoalitionCore, bytes, str]]:
     """The ids under which the node's coalitions file what was made from a version, each with the asset."""
     yield core, version, asset
-    record = core.holdings.get(version, Actuation) if core.coalitions.are_several else None
+    record = core.holdings.get(version, MaterializationRecord) if core.coalitions.are_several else None
     if record is not None and (slot := slot_of(record)) is not None:
         yield from ((other, twin.id, asset) for other, twin in core.coalitions.twins(core, record))
         yield from ((other, key_of(other.coalition, slot), asset) for other in core.coalitions.beside(core))
 
 
-def _add_made(rows: dict[str, MadeFrom], descendant: _Descendant) -> None:
+def _add_made(rows: dict[str, DerivedAsset], descendant: _Descendant) -> None:
     copied = [member for _, member, _ in _copies(descendant.holder, descendant.row.id)]
     asset = descendant.made.asset
     entry = rows.get(asset)
@@ -633,7 +641,7 @@ def _add_made(rows: dict[str, MadeFrom], descendant: _Descendant) -> None:
     entry["copied_to"] = sorted({*entry["copied_to"], *copied})
 
 
-def _copies_note(rows: Iterable[MadeFrom]) -> Iterator[str]:
+def _copies_note(rows: Iterable[DerivedAsset]) -> Iterator[str]:
     partners = sorted({_partner(member) for row in rows for member in row["copied_to"]})
     if partners:
         yield (

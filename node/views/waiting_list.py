@@ -12,10 +12,10 @@ from typing import Any, Final, cast
 
 from comity.attestation.policy.releases import EVERYBODY
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.node.access_checks.copy_status import Result
+from comity.node.access_checks.copy_status import CopyStatus
 from comity.node.client.json_values import plain_term
-from comity.node.client.responses import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.responses import VersionReference, WaitingIntent, WaitingNeed, WaitingSummary
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.derived_state.cause_display import with_modes
@@ -42,9 +42,9 @@ from comity.node.messages.reason_text import TO_RECOGNISE, deed_for
 from comity.node.views.intents_and_decisions import intent_row
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.releases import copies_waiting, deferred_row, waiting_results
-from comity.protocol.bodies.execution import Actuation, Attestation, Intent
+from comity.protocol.bodies.execution import Attestation, Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.bodies.outcome import Mode, Need, union
+from comity.protocol.bodies.outcome import Need, OutcomeKind, union
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.pooling.records import is_answer
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
@@ -126,7 +126,7 @@ def _unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
 
 def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
-    of_asset: defaultdict[str, dict[str, list[Result]]] = defaultdict(dict)
+    of_asset: defaultdict[str, dict[str, list[CopyStatus]]] = defaultdict(dict)
     for result in sorted(
         waiting_results(core, RESULTS_MAX + 1),
         key=lambda result: (result.made.header.at, result.made.body.generation),
@@ -156,7 +156,7 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
                         f" {name}{more}"
                     )
                     about["question"] = asked.body.code.digest.hex()
-                term = TermForm("copy_not_approved", dict(about), message=text)
+                term = CodedReason("copy_not_approved", dict(about), message=text)
                 deed = f"comity release show {version} --key KEY --credential CREDENTIAL"
                 needs.append({**plain_term(term), "deed": deed})
             yield {
@@ -179,7 +179,7 @@ def _age(row: WaitingSummary) -> tuple[int, str, str, str]:
     return row["at"], row["intent"], row["run"], row["step"]
 
 
-def _need_row(core: CoalitionCore, need: TermForm, asked: AnyRecord) -> WaitingNeed:
+def _need_row(core: CoalitionCore, need: CodedReason, asked: AnyRecord) -> WaitingNeed:
     about = core.holdings.about(asked.id) if need.code == "tier" else ()
     is_measured = any(isinstance(record.body, Attestation) for record in about)
     higher = TO_RECOGNISE if need.parameters.get("at_least") == 1 else f"comity why {asked.id.hex()}"
@@ -211,9 +211,9 @@ def _slots_made(intent: Intent) -> frozenset[tuple[str, str]]:
     return frozenset((group.asset, item.partition) for group in intent.classes for item in group.items)
 
 
-def _version(core: CoalitionCore, actuation: bytes) -> NamedVersion:
+def _version(core: CoalitionCore, actuation: bytes) -> VersionReference:
     """A version in short. It has no name if this node does not hold the actuation."""
-    version = core.holdings.get(actuation, Actuation)
+    version = core.holdings.get(actuation, MaterializationRecord)
     body = version.body if version is not None else None
     return {
         "actuation": actuation.hex(),
@@ -243,7 +243,7 @@ def approvals_wanted(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], 
         if not {record.member, core.identity.member} <= members.keys():
             continue
         vote = own_vote(core, record.id)
-        if vote is None or mode_of(vote) != str(Mode.DEFER) or departed_owners(core, vote):
+        if vote is None or mode_of(vote) != str(OutcomeKind.DEFER) or departed_owners(core, vote):
             continue
         approved = classes_approved(core, record)
         needs = [

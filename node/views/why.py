@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from comity.attestation.bundles.offline import counted_by
 from comity.attestation.evaluation.claims import (
-    PermittedClass,
+    PermittedGroup,
     causes_in,
     item_filled,
     outcomes_on,
@@ -29,8 +29,8 @@ from comity.attestation.evaluation.reviews import is_statement
 from comity.node.access_checks.authorization import why_not_read
 from comity.node.client.code_schemas import CodeStatement
 from comity.node.client.json_values import plain_term
-from comity.node.client.problems import NAME_BYTES_MAX, Refused, first_of, format_clause
-from comity.node.client.step_schemas import RefusalForm, TermForm
+from comity.node.client.problems import NAME_BYTES_MAX, RequestRefusedError, first_of, format_clause
+from comity.node.client.step_schemas import CodedReason, RefusalRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.derived_state.assets import asset_id
@@ -62,7 +62,15 @@ from comity.node.views.paging import newest_stored
 from comity.node.views.releases import copies_lacking
 from comity.node.views.waiting_list import unasked
 from comity.protocol.bodies.engine_media_types import enforced
-from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Permit, Start, Vote
+from comity.protocol.bodies.execution import (
+    Intent,
+    MaterializationRecord,
+    Observation,
+    Permit,
+    Start,
+    Vote,
+    VoteRequest,
+)
 from comity.protocol.decision_inputs.column_classes import column_key
 from comity.protocol.serialization.body_decoding import decoded
 from comity.protocol.serialization.envelope import SignedRecord
@@ -73,14 +81,14 @@ if TYPE_CHECKING:
     from comity.node.client.explanation_responses import (
         BridgeRefusal,
         ColumnOrigin,
-        ReasonDecision,
-        ReasonIntent,
-        Reasons,
+        ExplainedDecision,
+        ExplainedIntent,
+        WhyResponse,
         WorkRecord,
         WrittenVersion,
     )
-    from comity.node.client.responses import Term
-    from comity.node.client.version_responses import AuthorityMark
+    from comity.node.client.responses import ReasonEntry
+    from comity.node.client.version_responses import LaterProblem
 
 INTENTS_MAX: Final = 50
 """The number of intents in one answer, the newest: the steps of a large run. Older ones are only counted."""
@@ -122,7 +130,7 @@ class WhySubject:
         return self.kind == "asset" and not self.intents and self.head is None and self.made is None
 
 
-def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
+def why(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
     """Why a run, an asset, an intent or its result is as it is.
 
     Args:
@@ -135,7 +143,9 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
         Refused: `not_found`, with the nearest names; `partition_missing`; `form_invalid`.
     """
     if not name or len(name.encode(errors="surrogatepass")) > NAME_BYTES_MAX:
-        raise Refused("form_invalid", f"The name must be between 1 and {NAME_BYTES_MAX} bytes long.", 422)
+        raise RequestRefusedError(
+            "form_invalid", f"The name must be between 1 and {NAME_BYTES_MAX} bytes long.", 422
+        )
     if column:
         asked = _by_asset(core, name)
         asked = asked and replace(asked, column=column)
@@ -151,8 +161,12 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
     if asked.kind == "run":
         # People read a run from its first step on.
         intents.reverse()
-    newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
-    last_made = core.holdings.get(asked.made.actuation, Actuation) if asked.made is not None else newest
+    newest = (
+        core.holdings.get(asked.head.actuation, MaterializationRecord) if asked.head is not None else None
+    )
+    last_made = (
+        core.holdings.get(asked.made.actuation, MaterializationRecord) if asked.made is not None else newest
+    )
     unvouched = core.carried.causes_for(core, [newest]) if newest is not None else ()
     return {
         "what": asked.kind,
@@ -178,7 +192,7 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
     }
 
 
-def _is_column_stored(version: VerifiedRecord[Actuation] | None, column: str) -> bool | None:
+def _is_column_stored(version: VerifiedRecord[MaterializationRecord] | None, column: str) -> bool | None:
     """Whether the record of a version names a column; None if it names no columns, or if no column is asked about."""
     if version is None or not column or not version.body.content.columns:
         return None
@@ -211,7 +225,9 @@ def _is_published_since(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
 def _bridge_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefusal]:
     """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
     if asked.kind == "asset":
-        newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
+        newest = (
+            core.holdings.get(asked.head.actuation, MaterializationRecord) if asked.head is not None else None
+        )
         # The bridge may refuse something in the second of the intent.
         times = [asked.intents[0].header.at - 1] if asked.intents else []
         since = max([*times, newest.header.at if newest is not None else 0])
@@ -230,7 +246,7 @@ def _bridge_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefus
     return _refusals_of(core, lambda form: form.run in runs)
 
 
-def _marks(core: CoalitionCore, version: VerifiedRecord[Actuation] | None) -> list[AuthorityMark]:
+def _marks(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord] | None) -> list[LaterProblem]:
     """Problems that came later: revoked authority, an input that was found wrong, or a stricter policy."""
     if version is None or version.header.outcome != "promoted":
         return []
@@ -238,7 +254,7 @@ def _marks(core: CoalitionCore, version: VerifiedRecord[Actuation] | None) -> li
     marks = marks_of(core, intent, version) if intent is not None else []
     message, epoch = outdated_message(core, version.id), core.holdings.epoch
     if message:
-        mark: AuthorityMark = {
+        mark: LaterProblem = {
             "record": epoch.id.hex(),
             "kind": "epoch",
             "of": version.id.hex(),
@@ -267,7 +283,9 @@ def _sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[Verified
 
 
 def _upstream_intents(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
-    return {version.body.intent for version in core.holdings.get_all(intent.body.inputs(), Actuation)}
+    return {
+        version.body.intent for version in core.holdings.get_all(intent.body.inputs(), MaterializationRecord)
+    }
 
 
 def _by_name(core: CoalitionCore, name: str) -> WhySubject | None:
@@ -281,13 +299,13 @@ def _by_id(core: CoalitionCore, name: str) -> WhySubject | None:
     if match is None:
         if is_whole_id(name) or any(named_by_id(other, name) for other in core.coalitions.beside(core)):
             hint = "A partner may have the record, or it may have been removed by `comity node prune`."
-            raise Refused("not_found", f"This node has no record with the ID {name}.", 404, hint)
+            raise RequestRefusedError("not_found", f"This node has no record with the ID {name}.", 404, hint)
         return None
     record_id, kind = match["id"], match["kind"]
     record = core.holdings.get(bytes.fromhex(record_id))
     intent = record if kind == "intent" else _intent_of(core, record)
     if not is_a(intent, Intent):
-        raise Refused(
+        raise RequestRefusedError(
             "not_found",
             f"{record_id[:16]} is a record of kind {kind.replace('_', ' ')}, and this node has no intent"
             " associated with it.",
@@ -326,7 +344,7 @@ def _by_run(core: CoalitionCore, name: str) -> WhySubject | None:
     runs = sorted(run for run in known if run.startswith(name))
     if len(runs) > 1:
         what = f"More than one run ID starts with {name}: {first_of(runs)}"
-        raise Refused("not_found", what, 404, "Provide more characters of the ID.")
+        raise RequestRefusedError("not_found", what, 404, "Provide more characters of the ID.")
     return _by_run(core, runs[0]) if runs else None
 
 
@@ -357,7 +375,7 @@ def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | 
     chosen = [head for head in heads if partition in (None, head.partition)]
     if partition is None and len(chosen) > 1:
         what = f"{asset} has {len(chosen)} partitions on this node: {partitions_listed(chosen)}"
-        raise Refused(
+        raise RequestRefusedError(
             "partition_missing", what, 409, f"Specify a partition, such as {text}@{chosen[0].partition}"
         )
     head = chosen[0] if chosen else None
@@ -365,7 +383,7 @@ def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | 
     of_slot = [slot for slot in last if head is None or slot.partition == head.partition]
     latest = of_slot[0] if len(of_slot) == 1 and of_slot[0] != head else None
     ids = (slot.actuation for slot in (head, latest) if slot is not None)
-    behind = [version.body.intent for version in core.holdings.get_all(ids, Actuation)]
+    behind = [version.body.intent for version in core.holdings.get_all(ids, MaterializationRecord)]
     intents = {*asking, *behind}
     return WhySubject("asset", asset, _sorted_intents(core, intents), partition, head, latest)
 
@@ -407,7 +425,7 @@ def _is_governed(core: CoalitionCore, asset: str) -> bool:
     return governance is not None and governance.governs(asset)
 
 
-def _not_found(core: CoalitionCore, name: str) -> Refused:
+def _not_found(core: CoalitionCore, name: str) -> RequestRefusedError:
     """The refusal, with known runs and assets that have similar names."""
     if _is_run_id(name):
         hint = (
@@ -416,7 +434,7 @@ def _not_found(core: CoalitionCore, name: str) -> Refused:
         )
         if core.read_audit_mode().patterns:
             hint = f"Runs in audit mode have no intents; see `comity audit-mode report`. {hint}"
-        return Refused("not_found", f"This node has no intents for run {name}.", 404, hint)
+        return RequestRefusedError("not_found", f"This node has no intents for run {name}.", 404, hint)
     stored = newest_stored(core, ("intent",), NEAR_AMONG_MAX)
     newest = [intent.body for record in stored if (intent := decoded(record, Intent)) is not None]
     assets = {group.asset for intent in newest for group in intent.classes}
@@ -437,7 +455,7 @@ def _not_found(core: CoalitionCore, name: str) -> Refused:
         f"This node has no run, asset, or ID named {name!r:.120}, and no policy covers that name. If it is"
         " an asset, it is ungoverned, so Comity does not evaluate or record writes to it."
     )
-    return Refused("not_found", message, 404, hint)
+    return RequestRefusedError("not_found", message, 404, hint)
 
 
 # Explaining each intent
@@ -452,14 +470,16 @@ def _decision_meant(
         named = [bytes.fromhex(subject.name)]
     for record in filter(None, map(core.holdings.get, named)):
         decided = (
-            core.holdings.get(record.body.permit) if isinstance(record.body, Start | Actuation) else record
+            core.holdings.get(record.body.permit)
+            if isinstance(record.body, Start | MaterializationRecord)
+            else record
         )
         if is_decision(decided) and decided.body.intent == intent.id:
             return decided
     return newest_decision(core, intent)
 
 
-def _outputs_meant(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedClass]:
+def _outputs_meant(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedGroup]:
     """The claims of a permit for the asset and the partition whose column was named."""
     return [
         output
@@ -497,7 +517,7 @@ def _column_classes(
     return column_origins(core, governance, intent, permit, meant[0], column)
 
 
-def _rule_obligations(core: CoalitionCore, permit: Permit) -> list[Term]:
+def _rule_obligations(core: CoalitionCore, permit: Permit) -> list[ReasonEntry]:
     """The obligations of the rules that the votes name. An obligation in a permit does not name its rule."""
     claims = [claim for claim in permit.claims if claim.obligations]
     governance = _governance_of(core, permit) if claims else None
@@ -518,9 +538,12 @@ def _written_versions(
 ) -> list[WrittenVersion]:
     """For each asset of a permit: the version that the question is about, or else the newest."""
     named = {head.actuation.hex() for head in (subject.head, subject.made) if head} | {subject.name}
-    by_asset: defaultdict[str, list[VerifiedRecord[Actuation]]] = defaultdict(list)
+    by_asset: defaultdict[str, list[VerifiedRecord[MaterializationRecord]]] = defaultdict(list)
     for record in core.holdings.about(permit.id):
-        if is_a(record, Actuation) and (record.member, record.header.outcome) == (permit.member, "promoted"):
+        if is_a(record, MaterializationRecord) and (record.member, record.header.outcome) == (
+            permit.member,
+            "promoted",
+        ):
             by_asset[record.body.asset].append(record)
     rows: list[WrittenVersion] = []
     for asset, versions in by_asset.items():
@@ -552,7 +575,7 @@ def _written_versions(
 
 def _explain(
     core: CoalitionCore, subject: WhySubject, record: VerifiedRecord[Intent], code_before: str, codes: int
-) -> ReasonIntent:
+) -> ExplainedIntent:
     decided = _decision_meant(core, subject, record)
     permit = decided if is_a(decided, Permit) else None
     asked = intents_and_decisions.intent(core, record.id)
@@ -565,7 +588,10 @@ def _explain(
             for group, judged_class in zip(record.body.classes, vote["classes"], strict=False):
                 if group.asset == subject.name:
                     needs = detailed_needs(
-                        core, record, (TermForm(**need) for need in judged_class["needs"]), asset=group.asset
+                        core,
+                        record,
+                        (CodedReason(**need) for need in judged_class["needs"]),
+                        asset=group.asset,
                     )
                     judged_class["needs"] = list(map(plain_term, needs))
     return {
@@ -590,7 +616,7 @@ def _statements(
     core: CoalitionCore, subject: WhySubject, intent: Intent, decided: Decision
 ) -> dict[str, list[CodeStatement]]:
     """By asset: the authorships and reviews that the votes of a decision counted."""
-    ask = core.holdings.get(decided.body.ask, Ask)
+    ask = core.holdings.get(decided.body.ask, VoteRequest)
     if ask is None or not any(
         is_statement(record, 0) for record in core.holdings.get_all(ask.body.relied, Observation)
     ):
@@ -623,11 +649,11 @@ def _code_history(asked: WhySubject) -> list[tuple[str, int]]:
     return [(before, len(set(digests))) for before, digests in reversed(history)]
 
 
-def _decision(core: CoalitionCore, decided: Decision) -> ReasonDecision:
+def _decision(core: CoalitionCore, decided: Decision) -> ExplainedDecision:
     """A decision, with the quorum of its epoch; 0 if this node does not hold the epoch."""
     epoch = core.holdings.epochs.get(decided.body.epoch)
     quorum = epoch.quorum if epoch is not None else 0
-    shown: ReasonDecision = {**intents_and_decisions.decision(core, decided.id), "quorum": quorum}
+    shown: ExplainedDecision = {**intents_and_decisions.decision(core, decided.id), "quorum": quorum}
     del shown["record"]
     return shown
 
@@ -637,7 +663,7 @@ def _work(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
     rows: list[WorkRecord] = []
     for record in core.holdings.about(permit.id):
         body = record.body
-        if isinstance(body, Start | Actuation) and record.member == permit.member:
+        if isinstance(body, Start | MaterializationRecord) and record.member == permit.member:
             wrong = wrong_version(core, record)
             rows.append(
                 {
@@ -645,7 +671,7 @@ def _work(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
                     "kind": record.header.kind,
                     "state": wrong["state"] if wrong is not None else record.header.outcome,
                     "wrong": wrong,
-                    "marks": _marks(core, record) if is_a(record, Actuation) else [],
+                    "marks": _marks(core, record) if is_a(record, MaterializationRecord) else [],
                     "discarded": _why_discarded(core, record),
                     "at": record.header.at,
                     "asset": body.asset,
@@ -660,14 +686,14 @@ def _work(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
     return rows[-WORK_MAX:]
 
 
-def _why_discarded(core: CoalitionCore, staged: AnyRecord) -> list[Term]:
+def _why_discarded(core: CoalitionCore, staged: AnyRecord) -> list[ReasonEntry]:
     """Why a staged result was not promoted, in the words of the program that staged it; empty for another record."""
     if staged.header.outcome != "staged":
         return []
     return [plain_term(cause_form(check)) for row in verdicts_on(core, staged) for check in row.body.checks]
 
 
-def _is_about(core: CoalitionCore, form: RefusalForm, asked: WhySubject) -> bool:
+def _is_about(core: CoalitionCore, form: RefusalRequest, asked: WhySubject) -> bool:
     """Whether a refusal is about an asset, unless its run has asked only for other partitions of it."""
     if asked.name not in form.assets:
         return False
@@ -687,7 +713,7 @@ def _as_reported(answer: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> Br
 
 
 def _refusals_of(
-    core: CoalitionCore, concerns: Callable[[RefusalForm], bool], since: int = 0
+    core: CoalitionCore, concerns: Callable[[RefusalRequest], bool], since: int = 0
 ) -> list[BridgeRefusal]:
     """The newest refusals that concern a run or an asset, since the asset's newest version was made.
 

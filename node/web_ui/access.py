@@ -21,11 +21,11 @@ from typing import Final
 import structlog
 import trio
 
-from comity.node.api.access import App, Message, Receive, Replay, Scope, Send, answer, read_body
+from comity.node.api.access import App, BodyReplayReceiver, Message, Receive, Scope, Send, answer, read_body
 from comity.node.api.metrics_routes import is_loopback_host
-from comity.node.client.problems import Problem
+from comity.node.client.problems import ErrorResponse
 from comity.node.node_dir.oidc_client import RETURN_PATH
-from comity.node.web_ui.sessions import Session, Sessions
+from comity.node.web_ui.sessions import Session, SessionStore
 
 BODY_BYTES_MAX: Final = 65_536
 """Bytes of one request body. An approval in base64 has about a thousand."""
@@ -76,7 +76,7 @@ log = structlog.get_logger("comity.node.page")
 
 
 @dataclass(frozen=True, slots=True)
-class PageOrigin:
+class WebUiOrigin:
     """An address at which a browser may open the page: its origin, and the name of the session's cookie there."""
 
     url: str
@@ -95,7 +95,7 @@ class PageOrigin:
         return f"{self.cookie}={value}; Path=/; HttpOnly; SameSite=Strict; Max-Age={seconds}{secure}"
 
 
-class PageAccess:
+class WebUiAccessMiddleware:
     """Passes a request with its session to the page's application, or answers it with a problem.
 
     Args:
@@ -105,7 +105,7 @@ class PageAccess:
     """
 
     def __init__(
-        self, app: App, sessions: Sessions, port: int, count: Callable[[str, int], None], public: str = ""
+        self, app: App, sessions: SessionStore, port: int, count: Callable[[str, int], None], public: str = ""
     ) -> None:
         self._app = app
         self._sessions = sessions
@@ -149,23 +149,23 @@ class PageAccess:
             tell = log.debug if scope["method"] == "GET" and status < HTTPStatus.BAD_REQUEST else log.info
             tell("page_request", method=scope["method"], path=scope["path"], role=role, status=status)
 
-    def _origin(self, scope: Scope) -> PageOrigin | None:
+    def _origin(self, scope: Scope) -> WebUiOrigin | None:
         """Return the page's address at the host that a request names. None if the page is not served there."""
         host = _header(scope, b"host").lower()
         if self._public and self._public == f"https://{host}":
-            return PageOrigin(self._public, f"{HOST_PREFIX}{self._cookie}")
-        return PageOrigin(f"http://{host}", self._cookie) if is_loopback_host(host) else None
+            return WebUiOrigin(self._public, f"{HOST_PREFIX}{self._cookie}")
+        return WebUiOrigin(f"http://{host}", self._cookie) if is_loopback_host(host) else None
 
     def _problem(
-        self, scope: Scope, origin: PageOrigin | None, session: Session | None
-    ) -> tuple[int, Problem] | None:
+        self, scope: Scope, origin: WebUiOrigin | None, session: Session | None
+    ) -> tuple[int, ErrorResponse] | None:
         """Return the status and the problem of a request that is not let through; else None."""
         path = scope["path"]
         if origin is None:
             hint = (
                 "If the node is behind a proxy, set `address` under [page] in node.toml and restart the node."
             )
-            return 403, Problem("host_wrong", "The web UI is not served at this hostname.", hint)
+            return 403, ErrorResponse("host_wrong", "The web UI is not served at this hostname.", hint)
         if not _from_own_origin(scope, origin.url):
             if self._public and self._public == _header(scope, b"origin"):
                 message = "The proxy is not forwarding the Host header."
@@ -173,15 +173,17 @@ class PageAccess:
                     "In nginx, add `proxy_set_header Host $http_host;`. In Apache, add `ProxyPreserveHost"
                     " On`."
                 )
-                return 403, Problem("host_wrong", message, hint)
-            return 403, Problem("origin_wrong", "This request did not come from the node's web UI.")
+                return 403, ErrorResponse("host_wrong", message, hint)
+            return 403, ErrorResponse("origin_wrong", "This request did not come from the node's web UI.")
         if self._open > REQUESTS_MAX:
-            return 503, Problem(
+            return 503, ErrorResponse(
                 "busy", f"The node is already handling {REQUESTS_MAX} requests. Try again shortly."
             )
         if path.startswith("/api/") and not f"{path}/".startswith(f"{LOGIN}/") and session is None:
             hint = "Run `comity page` to get a new link."
-            return 401, Problem("session_ended", "You are not signed in, or your session has expired.", hint)
+            return 401, ErrorResponse(
+                "session_ended", "You are not signed in, or your session has expired.", hint
+            )
         return None
 
     async def _admit(self, session: Session | None, scope: Scope, receive: Receive, send: Send) -> None:
@@ -191,9 +193,9 @@ class PageAccess:
                 f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
                 f" {BODY_TIMEOUT_S:g} s."
             )
-            await answer(send, 413, Problem("body_too_large", message))
+            await answer(send, 413, ErrorResponse("body_too_large", message))
             return
-        await self._app(scope, Replay(body, receive), send)
+        await self._app(scope, BodyReplayReceiver(body, receive), send)
 
     async def _body_of_stranger(self, receive: Receive) -> bytes | None:
         """Read the body of a request without a session. If too many are being read, the oldest one is cancelled."""
@@ -209,7 +211,7 @@ class PageAccess:
                 self._stranger_reads.pop(scope, None)
         return None
 
-    def _session(self, scope: Scope, origin: PageOrigin) -> Session | None:
+    def _session(self, scope: Scope, origin: WebUiOrigin) -> Session | None:
         key = _header(scope, KEY_HEADER)
         held = _cookies(_header(scope, b"cookie"), origin.cookie) if key else []
         return next((match for value in held if (match := self._sessions.find(value, key)) is not None), None)

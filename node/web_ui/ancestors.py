@@ -14,7 +14,7 @@ from comity.node.views.lineage import ANCESTORS_MAX, lineage
 from comity.protocol.serialization.name_escaping import column_as_written
 
 if TYPE_CHECKING:
-    from comity.node.client.version_responses import MadeVersion
+    from comity.node.client.version_responses import LineageVersion
 
 Json: TypeAlias = Any
 
@@ -31,7 +31,7 @@ def ancestors(core: CoalitionCore, target: bytes) -> Json:
         Refused: `not_found`.
     """
     chain = lineage(core, target)
-    versions: dict[str, list[MadeVersion]] = {}
+    versions: dict[str, list[LineageVersion]] = {}
     for version in chain["actuations"]:
         versions.setdefault(version["asset"], []).append(version)
     asset_of = {version["actuation"]: version["asset"] for version in chain["actuations"]}
@@ -49,7 +49,7 @@ def ancestors(core: CoalitionCore, target: bytes) -> Json:
     }
 
 
-def _data_set(group: list[MadeVersion]) -> Json:
+def _data_set(group: list[LineageVersion]) -> Json:
     """Return one data set, with what was decided on its versions and what became of them."""
     nearest = group[0]
     terms = (term for version in group for term in version.get("obligations", ()))
@@ -71,7 +71,7 @@ def _data_set(group: list[MadeVersion]) -> Json:
     }
 
 
-def _evidence(version: MadeVersion) -> Iterator[tuple[str, str]]:
+def _evidence(version: LineageVersion) -> Iterator[tuple[str, str]]:
     """Yield the columns that a version's permit does not allow, each after what the record shows about it."""
     withheld, lacking = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
     if "columns_unnamed" in version:
@@ -83,7 +83,7 @@ def _evidence(version: MadeVersion) -> Iterator[tuple[str, str]]:
     yield from (("unseen" if is_unseen else evidence, column) for column in (*withheld, *lacking))
 
 
-def _left_out(group: list[MadeVersion]) -> list[Json]:
+def _left_out(group: list[LineageVersion]) -> list[Json]:
     """Return the columns that permits do not allow, by their evidence and by whether it holds for all versions."""
     counts = Counter(pair for version in group for pair in dict.fromkeys(_evidence(version)))
     columns: dict[tuple[str, bool], list[str]] = {}
@@ -95,7 +95,7 @@ def _left_out(group: list[MadeVersion]) -> list[Json]:
     ]
 
 
-def _inputs(asset: str, group: list[MadeVersion], asset_of: Mapping[str, str]) -> list[str]:
+def _inputs(asset: str, group: list[LineageVersion], asset_of: Mapping[str, str]) -> list[str]:
     """Return the other data sets that these versions were made from, each once."""
     inputs: list[str] = []
     for version in group:

@@ -21,21 +21,21 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from comity.node.agents.runners import Runners
+from comity.node.agents.runners import RunnerManager
 from comity.node.api.app import application
-from comity.node.api.context import PageRole, fetch_lineage, id_of, in_turns, json_answer
+from comity.node.api.context import WebUiRole, fetch_lineage, id_of, in_turns, json_answer
 from comity.node.api.http_server import open_port, serve
-from comity.node.api.operations import Operations
+from comity.node.api.operations import OperationGroup
 from comity.node.api.request_coalition import cores_knowing
 from comity.node.client.coalition_choice import COALITION
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.agent_sql import statement_shown
 from comity.node.core.peers import PeerConnection
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.approvers import approvals_by, credential_rows
 from comity.node.intents.submitted_records import submit_record
-from comity.node.node_dir.oidc_client import RETURN_PATH, Provider
-from comity.node.notify.change_polling import Watch
+from comity.node.node_dir.oidc_client import RETURN_PATH, OidcProvider
+from comity.node.notify.change_polling import ChangeWatcher
 from comity.node.pooling.site import Site
 from comity.node.store.rows import DAY_S
 from comity.node.views import agents as agent_views
@@ -43,16 +43,16 @@ from comity.node.views import node_state as views
 from comity.node.views import uses as asset_uses
 from comity.node.views.uses import Period
 from comity.node.web_ui import views as page_views
-from comity.node.web_ui.access import LOGIN, PageAccess, PageOrigin
+from comity.node.web_ui.access import LOGIN, WebUiAccessMiddleware, WebUiOrigin
 from comity.node.web_ui.ancestors import ancestors
-from comity.node.web_ui.daily_decisions import DecisionDays
+from comity.node.web_ui.daily_decisions import DailyDecisionCounter
 from comity.node.web_ui.events import EventStream
-from comity.node.web_ui.login_flow import Logins
-from comity.node.web_ui.overview import Overview
+from comity.node.web_ui.login_flow import OidcLoginFlow
+from comity.node.web_ui.overview import OverviewBuilder
 from comity.node.web_ui.pooled_queries import question_routes
-from comity.node.web_ui.reports import Reports
+from comity.node.web_ui.reports import ReportGenerator
 from comity.node.web_ui.results import result_routes
-from comity.node.web_ui.sessions import Session, Sessions
+from comity.node.web_ui.sessions import Session, SessionStore
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 
@@ -79,12 +79,12 @@ log = structlog.get_logger("comity.node.page")
 
 
 @dataclass(frozen=True, slots=True)
-class CodeForm:
+class LinkLoginRequest:
     code: str
 
 
 @dataclass(frozen=True, slots=True)
-class ReturnForm:
+class FinishLoginRequest:
     """The ticket that a browser has kept, and the state and code that it brings from the provider."""
 
     ticket: str
@@ -93,27 +93,27 @@ class ReturnForm:
 
 
 @dataclass(frozen=True, slots=True)
-class SignedForm:
+class SubmitSignedRecordRequest:
     """A record that a person signed in the browser, in base64."""
 
     record: str
 
 
 @dataclass(frozen=True, slots=True)
-class ShownCoalition:
+class WebUiCoalition:
     """One coalition of a node, as the page shows it."""
 
-    service: Service
-    watch: Watch
+    service: CoalitionService
+    watch: ChangeWatcher
     listens: Callable[[], tuple[str, ...]]
     seen: Callable[[], Mapping[str, PeerConnection]]
-    runners: Runners
+    runners: RunnerManager
     site: Site
-    days: DecisionDays = field(default_factory=DecisionDays)
+    days: DailyDecisionCounter = field(default_factory=DailyDecisionCounter)
 
 
 @dataclass
-class Page:
+class WebUi:
     """The page of one node. It shows one coalition at a time.
 
     Attributes:
@@ -124,25 +124,25 @@ class Page:
         address: the URL of the page while it is served; else empty.
     """
 
-    coalitions: Mapping[str, ShownCoalition]
+    coalitions: Mapping[str, WebUiCoalition]
     count: Callable[[str, int], None]
     public: str = ""
-    sessions: Sessions = field(default_factory=lambda: Sessions(trio.current_time))
-    provider: Provider | None = None
-    reports: Reports | None = None
+    sessions: SessionStore = field(default_factory=lambda: SessionStore(trio.current_time))
+    provider: OidcProvider | None = None
+    reports: ReportGenerator | None = None
     address: str = ""
-    _logins: Logins | None = None
-    _overview: Overview = field(default_factory=Overview)
+    _logins: OidcLoginFlow | None = None
+    _overview: OverviewBuilder = field(default_factory=OverviewBuilder)
     _applications: dict[str, Starlette] = field(default_factory=dict[str, Starlette])
 
-    def link(self, role: PageRole) -> str:
+    def link(self, role: WebUiRole) -> str:
         """Make a link that logs in one browser, once.
 
         Raises:
             Refused: `page_off`.
         """
         if not self.address:
-            raise Refused(
+            raise RequestRefusedError(
                 "page_off",
                 "The web UI is not enabled on this node.",
                 409,
@@ -159,20 +159,22 @@ class Page:
         with open_port(where, "page.listen") as listener:
             bound: tuple[str, int] = listener.getsockname()[:2]
             host = f"[{bound[0]}]" if ":" in bound[0] else bound[0]
-            door = PageAccess(self._answer, self.sessions, bound[1], self.count, self.public)
+            door = WebUiAccessMiddleware(self._answer, self.sessions, bound[1], self.count, self.public)
             self.address = f"{self.public or f'http://{host}:{bound[1]}'}/"
             task_status.started(bound)
             try:
                 async with trio.open_nursery() as nursery:
-                    self._logins = Logins(self.provider, self.sessions, nursery) if self.provider else None
+                    self._logins = (
+                        OidcLoginFlow(self.provider, self.sessions, nursery) if self.provider else None
+                    )
                     await serve(door, listener, connections_max=CONNECTIONS_MAX)
                     nursery.cancel_scope.cancel()
             finally:
                 self.address = ""
 
-    def _overview_routes(self) -> Operations:
+    def _overview_routes(self) -> OperationGroup:
         """Return the route of the first page, which is the same in all coalitions."""
-        router = Operations(prefix="/api")
+        router = OperationGroup(prefix="/api")
 
         @router.get("/overview")
         async def overview() -> Response:
@@ -198,7 +200,7 @@ class Page:
                 _person_routes(shown, self.coalitions, self.sessions),
                 result_routes(shown.service, shown.runners, require_here),
                 question_routes(shown.service, shown.site, require_here),
-                self.reports.routes(named) if self.reports else Operations(),
+                self.reports.routes(named) if self.reports else OperationGroup(),
                 _file_routes(has_provider=self._logins is not None),
             )
             self._applications[named] = application([route for group in groups for route in group.listed])
@@ -208,15 +210,15 @@ class Page:
 def _session(request: Request) -> Session:
     session = request.scope["state"]["session"]
     if not isinstance(session, Session):
-        raise Refused("session_ended", "You are not signed in, or your session has expired.", 401)
+        raise RequestRefusedError("session_ended", "You are not signed in, or your session has expired.", 401)
     return session
 
 
-def _login_routes(sessions: Sessions, logins: Logins | None) -> Operations:
-    router = Operations()
+def _login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) -> OperationGroup:
+    router = OperationGroup()
 
     def opened(session: Session, request: Request) -> Response:
-        origin: PageOrigin = request.scope["state"]["origin"]
+        origin: WebUiOrigin = request.scope["state"]["origin"]
         answer = json_answer({"key": session.key, "role": session.role, "seconds": round(sessions.lasts_s)})
         answer.headers["set-cookie"] = origin.keep(session, sessions.lasts_s)
         return answer
@@ -228,15 +230,15 @@ def _login_routes(sessions: Sessions, logins: Logins | None) -> Operations:
             return json_answer(await logins.begin(request.scope["state"]["origin"].url, silent=silent))
 
         @router.post(f"{LOGIN}/finish")
-        async def finish(form: ReturnForm, request: Request) -> Response:
-            origin: PageOrigin = request.scope["state"]["origin"]
+        async def finish(form: FinishLoginRequest, request: Request) -> Response:
+            origin: WebUiOrigin = request.scope["state"]["origin"]
             return opened(await logins.finish(origin.url, form.ticket, form.state, form.code), request)
 
     @router.post(LOGIN)
-    async def enter(form: CodeForm, request: Request) -> Response:
+    async def enter(form: LinkLoginRequest, request: Request) -> Response:
         session = sessions.enter(form.code)
         if session is None:
-            raise Refused(
+            raise RequestRefusedError(
                 "login_wrong",
                 "This link has expired or was already used.",
                 403,
@@ -248,7 +250,7 @@ def _login_routes(sessions: Sessions, logins: Logins | None) -> Operations:
     @router.post("/api/logout")
     async def leave(request: Request) -> Response:
         sessions.leave(_session(request))
-        origin: PageOrigin = request.scope["state"]["origin"]
+        origin: WebUiOrigin = request.scope["state"]["origin"]
         answer = json_answer({})
         answer.headers["set-cookie"] = origin.drop()
         return answer
@@ -256,19 +258,19 @@ def _login_routes(sessions: Sessions, logins: Logins | None) -> Operations:
     return router
 
 
-async def _require_here(service: Service, name: str) -> None:
+async def _require_here(service: CoalitionService, name: str) -> None:
     """Send the browser to the coalition that knows a record, an asset or a run, if this one does not."""
     knowing = await service.call(cores_knowing, service.core, name) if service.beside else []
     if knowing and service.core not in knowing:
         there = knowing[0]
-        raise Refused(
+        raise RequestRefusedError(
             "coalition_other", f"This item belongs to the coalition {there.name}.", 409, there.coalition.hex()
         )
 
 
-def _shown(page: ShownCoalition) -> Operations:
+def _shown(page: WebUiCoalition) -> OperationGroup:
     """Return the routes that show the node's state, waiting and decided intents, and explanations."""
-    router = Operations(prefix="/api")
+    router = OperationGroup(prefix="/api")
     service, core = page.service, page.service.core
     require_here = partial(_require_here, service)
 
@@ -336,10 +338,10 @@ def _shown(page: ShownCoalition) -> Operations:
 
 
 def _person_routes(
-    page: ShownCoalition, by_id: Mapping[str, ShownCoalition], sessions: Sessions
-) -> Operations:
+    page: WebUiCoalition, by_id: Mapping[str, WebUiCoalition], sessions: SessionStore
+) -> OperationGroup:
     """Return the routes for one person: credentials and approvals of a key, records that it signs, and events."""
-    router = Operations(prefix="/api")
+    router = OperationGroup(prefix="/api")
     service, core = page.service, page.service.core
 
     @router.get("/key")
@@ -356,9 +358,9 @@ def _person_routes(
         return json_answer(await service.call(shown))
 
     @router.post("/records")
-    async def submit(form: SignedForm, request: Request) -> Response:
+    async def submit(form: SubmitSignedRecordRequest, request: Request) -> Response:
         if _session(request).role != "operator":
-            raise Refused(
+            raise RequestRefusedError(
                 "role_forbidden",
                 "This session is read-only.",
                 403,
@@ -376,13 +378,13 @@ def _person_routes(
     return router
 
 
-def _record_of(form: SignedForm) -> SignedRecord:
+def _record_of(form: SubmitSignedRecordRequest) -> SignedRecord:
     try:
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
-        raise Refused("record_unreadable", f"Invalid record: {exc}", 422) from exc
+        raise RequestRefusedError("record_unreadable", f"Invalid record: {exc}", 422) from exc
     if record.header.kind not in TAKEN:
-        raise Refused(
+        raise RequestRefusedError(
             "kind_not_taken",
             f"Records of kind {record.header.kind} cannot be submitted through the web UI.",
             422,
@@ -390,9 +392,9 @@ def _record_of(form: SignedForm) -> SignedRecord:
     return record
 
 
-def _file_routes(*, has_provider: bool) -> Operations:
+def _file_routes(*, has_provider: bool) -> OperationGroup:
     """Return the routes of the page's own files. The files are read once, hold no secret and need no session."""
-    router = Operations()
+    router = OperationGroup()
     files = {path.name: path.read_bytes() for path in sorted(_FOLDER.iterdir()) if path.suffix in _TYPES}
     if has_provider:
         files["index.html"] = files["index.html"].replace(b"<body>", b"<body data-provider>")
@@ -406,7 +408,7 @@ def _file_routes(*, has_provider: bool) -> Operations:
     async def file(name: str) -> Response:
         data = files.get(name)
         if data is None:
-            raise Refused("not_found", "File not found.", 404)
+            raise RequestRefusedError("not_found", "File not found.", 404)
         return Response(data, media_type=_TYPES[Path(name).suffix])
 
     return router

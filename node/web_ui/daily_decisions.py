@@ -29,7 +29,7 @@ READ_AT_ONCE: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
-class _Day:
+class _DayCounts:
     """The permits of a day, how many of them allow only a part, and the id of the newest."""
 
     permits: int = 0
@@ -37,18 +37,18 @@ class _Day:
     newest: bytes = b""
 
 
-class DecisionDays:
+class DailyDecisionCounter:
     """The decisions of the last days, by their outcome."""
 
     def __init__(self) -> None:
-        self._days: dict[int, _Day] = {}
+        self._days: dict[int, _DayCounts] = {}
 
     def read(self, core: CoalitionCore) -> Iterator[None]:
         """Read the permits that were not read yet, a few at each step."""
         permits = {day: count for (day, kind), count in _decision_counts(core).items() if kind == "permit"}
         left = READ_MAX
         for day in sorted(permits, reverse=True):
-            before = self._days.get(day, _Day())
+            before = self._days.get(day, _DayCounts())
             if permits[day] == before.permits:
                 continue
             if left <= 0:
@@ -65,7 +65,7 @@ class DecisionDays:
                 parts += _allows_part(core, permit)
                 if read % READ_AT_ONCE == 0:
                     yield
-            self._days[day] = _Day(permits[day], parts, newest)
+            self._days[day] = _DayCounts(permits[day], parts, newest)
             left -= read
 
     def shown(self, core: CoalitionCore) -> Json:
@@ -77,7 +77,7 @@ class DecisionDays:
             {
                 "at": day * DAY_S,
                 "permits": counted.get((day, "permit"), 0),
-                "parts": self._days.get(day, _Day()).parts,
+                "parts": self._days.get(day, _DayCounts()).parts,
                 "refusals": counted.get((day, "refusal"), 0),
             }
             for day in days

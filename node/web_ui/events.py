@@ -10,7 +10,7 @@ import trio
 from starlette.responses import Response
 
 from comity.node.api.access import Receive, Scope, Send
-from comity.node.notify.change_polling import Watch
+from comity.node.notify.change_polling import ChangeWatcher
 
 BEAT_S: Final = 15.0
 """Seconds after which a comment is sent if nothing is new. So a stream whose page is gone ends."""
@@ -26,7 +26,7 @@ class EventStream(Response):
 
     media_type = "text/event-stream"
 
-    def __init__(self, watches: Callable[[], Sequence[Watch]], left: Callable[[], float]) -> None:
+    def __init__(self, watches: Callable[[], Sequence[ChangeWatcher]], left: Callable[[], float]) -> None:
         super().__init__()
         del self.headers["content-length"]
         # nginx passes on each event at once.
@@ -46,7 +46,7 @@ class EventStream(Response):
                 await self._send_events(send, watches)
                 nursery.cancel_scope.cancel()
 
-    async def _send_events(self, send: Send, watches: Sequence[Watch]) -> None:
+    async def _send_events(self, send: Send, watches: Sequence[ChangeWatcher]) -> None:
         async def say(text: bytes, *, more: bool = True) -> None:
             await send({"type": "http.response.body", "body": text + b"\n\n", "more_body": more})
 

@@ -18,9 +18,15 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from comity.node.client.problems import Refused
-from comity.node.node_dir.oidc_client import RETURN_PATH, NotAllowedError, Person, Provider, ProviderError
-from comity.node.web_ui.sessions import SECRET_BYTES, Session, Sessions
+from comity.node.client.problems import RequestRefusedError
+from comity.node.node_dir.oidc_client import (
+    RETURN_PATH,
+    LoginNotAllowedError,
+    OidcProvider,
+    OidcUser,
+    ProviderError,
+)
+from comity.node.web_ui.sessions import SECRET_BYTES, Session, SessionStore
 from comity.protocol.errors import ComityError
 
 T = TypeVar("T")
@@ -36,10 +42,10 @@ RETRIES: Final = 5
 log = structlog.get_logger("comity.node.page")
 
 
-class Logins:
+class OidcLoginFlow:
     """Opens sessions for people whom the provider confirms. The rechecks run in the nursery."""
 
-    def __init__(self, provider: Provider, sessions: Sessions, nursery: trio.Nursery) -> None:
+    def __init__(self, provider: OidcProvider, sessions: SessionStore, nursery: trio.Nursery) -> None:
         self._provider = provider
         self._sessions = sessions
         self._nursery = nursery
@@ -65,7 +71,7 @@ class Logins:
             not hmac.compare_digest(state.encode(), wanted.encode())
             or int(ticket.split(".", maxsplit=1)[0]) < asked_at
         ):
-            raise Refused(
+            raise RequestRefusedError(
                 "login_wrong",
                 "This sign-in attempt has expired or was not started from this web UI.",
                 403,
@@ -91,21 +97,21 @@ class Logins:
     async def _ask(self, work: Callable[[], T]) -> T:
         """Ask the provider for somebody without a session. Details of a failure go only to the log."""
         if not self._for_logins.available_tokens:
-            raise Refused("busy", "Too many sign-ins are in progress.", 503, "Try again.")
+            raise RequestRefusedError("busy", "Too many sign-ins are in progress.", 503, "Try again.")
         try:
             return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._for_logins)
         except ComityError as exc:
             log.warning("page_login_failed", detail=str(exc))
             why = (
                 str(exc)
-                if isinstance(exc, NotAllowedError)
+                if isinstance(exc, LoginNotAllowedError)
                 else "The identity provider did not confirm the sign-in."
             )
-            raise Refused(
+            raise RequestRefusedError(
                 "login_wrong", why, 403, "The node's operator can find the reason in the node's log."
             ) from exc
 
-    async def _recheck(self, session: Session, person: Person, scope: trio.CancelScope) -> None:
+    async def _recheck(self, session: Session, person: OidcUser, scope: trio.CancelScope) -> None:
         """Extend a session while the provider confirms its person. Without that, the session ends by itself."""
         half_s = self._provider.config.login_recheck_s / 2
         with scope:
@@ -119,7 +125,7 @@ class Logins:
                 except ComityError as exc:
                     log.warning("page_recheck_failed", subject=person.subject, detail=str(exc))
                     is_refused = isinstance(exc, ProviderError) and exc.error == "invalid_grant"
-                    if is_refused or isinstance(exc, NotAllowedError):
+                    if is_refused or isinstance(exc, LoginNotAllowedError):
                         self._sessions.leave(session)
                     await trio.sleep(half_s / RETRIES)
                 else:

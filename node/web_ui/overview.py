@@ -18,7 +18,7 @@ from comity.node.coalition.personal_column_names import looking_personal
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.core.peers import PeerConnection
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.node.derived_state.automation_credentials import usual_realm
 from comity.node.derived_state.exports import review_command
 from comity.node.derived_state.listing_quotas import fair_share
@@ -30,9 +30,9 @@ from comity.node.views.exports import export_states
 from comity.node.views.health import health
 from comity.node.views.intents_and_decisions import decision_row
 from comity.node.views.invalidated_versions import own_wrong
-from comity.node.views.outflow import Exit, Outflow
+from comity.node.views.outflow import EgressPath, EgressTracker
 from comity.node.views.paging import LISTED_MAX, newest_stored
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.pooling.records import is_for_questions
@@ -49,17 +49,17 @@ ASSETS_PER_SECOND: Final = 100
 """An answer is given again for one second for each so many assets. So open pages take little of a large node's time."""
 
 
-class Overview:
+class OverviewBuilder:
     """Makes the answers for the first page, one at a time."""
 
     def __init__(self) -> None:
-        self._outflows = defaultdict[bytes, Outflow](Outflow)
+        self._outflows = defaultdict[bytes, EgressTracker](EgressTracker)
         self._lock = trio.Lock()
         self._last: dict[str, Any] = {}
         self._good_until = -float("inf")
 
     async def shown(
-        self, coalitions: Sequence[tuple[Service, Mapping[str, PeerConnection]]]
+        self, coalitions: Sequence[tuple[CoalitionService, Mapping[str, PeerConnection]]]
     ) -> dict[str, Any]:
         """The answer. Each coalition comes with what its transport has seen of other nodes."""
         asked, first = trio.current_time(), coalitions[0][0]
@@ -77,7 +77,7 @@ class Overview:
     def read(self, first: CoalitionCore) -> Iterator[dict[str, Any] | None]:
         """Yield None between two portions of the records, and then the answer without `coalitions`."""
         now = first.clock.now()
-        since, assets, left = now - DAYS * DAY_S, dict[str, Any](), dict[Exit, int]()
+        since, assets, left = now - DAYS * DAY_S, dict[str, Any](), dict[EgressPath, int]()
         refused, refusals, exports = list[Any](), 0, list[dict[str, Any]]()
         for core in first.coalitions:
             yield from _add_assets(core, assets)
@@ -115,7 +115,7 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
         listed = (head for head in reversed(heads) if not is_for_questions(head.asset))
         stands = next(filter(None, (standing(core.holdings, head) for head in listed)), None)
         for record in core.store.get([stands.actuation] if stands else ()):
-            version, state = filed_of(record, 0).read(Actuation), record.header.governance
+            version, state = filed_of(record, 0).read(MaterializationRecord), record.header.governance
             if governance is None or version is None or state is None or source_of(version.asset):
                 continue
             entries = (*state.column_classes, *packed(governance, listing(governance, version.asset)))

@@ -15,8 +15,8 @@ import structlog
 import trio
 from starlette.responses import Response
 
-from comity.node.api.operations import Operations
-from comity.node.client.problems import Refused
+from comity.node.api.operations import OperationGroup
+from comity.node.client.problems import RequestRefusedError
 
 REPORT_S: Final = 300.0
 """Seconds that the command may take. Nobody else gets a report meanwhile."""
@@ -30,7 +30,7 @@ log = structlog.get_logger("comity.node.page")
 
 
 @dataclass(frozen=True, slots=True)
-class PeriodForm:
+class ReportPeriodRequest:
     """The first and the last day, in UTC. A session can give the command no other option, such as `--names`."""
 
     since: date
@@ -38,21 +38,21 @@ class PeriodForm:
 
 
 @dataclass(slots=True)
-class Reports:
+class ReportGenerator:
     """Writes the reports of all coalitions of a node, one at a time."""
 
     home: Path
     _turn: trio.Lock = field(default_factory=trio.Lock)
 
-    def routes(self, coalition: str) -> Operations:
-        router = Operations(prefix="/api")
+    def routes(self, coalition: str) -> OperationGroup:
+        router = OperationGroup(prefix="/api")
 
         @router.post("/reports")
-        async def report(form: PeriodForm) -> Response:
+        async def report(form: ReportPeriodRequest) -> Response:
             if form.since > form.until:
-                raise Refused("form_invalid", "The start date is after the end date.", 422)
+                raise RequestRefusedError("form_invalid", "The start date is after the end date.", 422)
             if self._turn.locked():
-                raise Refused(
+                raise RequestRefusedError(
                     "busy", "The node is already generating another report.", 503, "Try again in a minute."
                 )
             async with self._turn:
@@ -64,7 +64,7 @@ class Reports:
 
         return router
 
-    async def _answer(self, coalition: str, form: PeriodForm) -> Response:
+    async def _answer(self, coalition: str, form: ReportPeriodRequest) -> Response:
         folder = self.home / DRAFT / "report"
         # A node that was killed may have left its draft.
         await trio.to_thread.run_sync(_remove, folder.parent)
@@ -85,12 +85,14 @@ class Reports:
             # The status is 1 also for a whole report that says that records are missing.
             if not await trio.Path(folder).exists():
                 log.warning("page_report_failed", error=ended.stderr.decode(errors="replace")[-1_000:])
-                raise Refused(
+                raise RequestRefusedError(
                     "node_fault", "The report could not be generated. Check the node's log for details.", 500
                 )
             log.info("page_report", since=str(form.since), until=str(form.until))
             return Response(await trio.to_thread.run_sync(_zipped, folder), media_type="application/zip")
-        raise Refused("node_timeout", f"Generating the report timed out after {REPORT_S:g} s.", 503, _COMMAND)
+        raise RequestRefusedError(
+            "node_timeout", f"Generating the report timed out after {REPORT_S:g} s.", 503, _COMMAND
+        )
 
 
 def _remove(folder: Path) -> None:
@@ -103,5 +105,7 @@ def _zipped(folder: Path) -> bytes:
         for path in sorted(folder.rglob("*")):
             archive.write(path, path.relative_to(folder.parent))
     if zipped.stat().st_size > ZIP_BYTES_MAX:
-        raise Refused("form_invalid", f"The report is larger than {ZIP_BYTES_MAX:,} bytes.", 422, _COMMAND)
+        raise RequestRefusedError(
+            "form_invalid", f"The report is larger than {ZIP_BYTES_MAX:,} bytes.", 422, _COMMAND
+        )
     return zipped.read_bytes()

@@ -8,19 +8,19 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.agents.result_rows import SETUP, look
-from comity.node.agents.runners import Runners
+from comity.node.agents.runners import RunnerManager
 from comity.node.api.context import id_of, json_answer
-from comity.node.api.operations import Operations
-from comity.node.client.problems import Refused
-from comity.node.client.result_preview_schemas import LookForm
-from comity.node.core.service import Service
+from comity.node.api.operations import OperationGroup
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.result_preview_schemas import ResultPreviewRequest
+from comity.node.core.service import CoalitionService
 from comity.node.views.result_facts import result_for_key
 
 
 def result_routes(
-    service: Service, runners: Runners, require_here: Callable[[str], Awaitable[None]]
-) -> Operations:
-    router = Operations(prefix="/api")
+    service: CoalitionService, runners: RunnerManager, require_here: Callable[[str], Awaitable[None]]
+) -> OperationGroup:
+    router = OperationGroup(prefix="/api")
 
     @router.get("/results/{version}")
     async def result(version: str, request: Request, key: str = "") -> Response:
@@ -31,9 +31,9 @@ def result_routes(
         return json_answer(facts | {"role": role, "setup": "" if can_show else SETUP})
 
     @router.post("/looks")
-    async def looks(form: LookForm, request: Request) -> Response:
+    async def looks(form: ResultPreviewRequest, request: Request) -> Response:
         if request.scope["state"]["session"].role != "operator":
-            raise Refused(
+            raise RequestRefusedError(
                 "role_forbidden",
                 "A read-only session cannot preview rows, because each preview creates a signed record.",
                 403,

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from comity.node.api.context import CODE_S, PageRole
+from comity.node.api.context import CODE_S, WebUiRole
 
 CODES_MAX: Final = 16
 """Unused codes of one role. A further code makes the oldest one void."""
@@ -45,12 +45,12 @@ class Session:
 
     cookie: str
     key: str
-    role: PageRole
+    role: WebUiRole
     until: float
     subject: str = ""
 
 
-class Sessions:
+class SessionStore:
     """All codes and sessions of one node's page. They end with the process.
 
     Args:
@@ -67,11 +67,11 @@ class Sessions:
         self._clock = clock
         self._draw = draw
         self.lasts_s = hours * HOUR_S
-        self._codes: dict[str, tuple[PageRole, float]] = {}
+        self._codes: dict[str, tuple[WebUiRole, float]] = {}
         self._open: dict[str, Session] = {}
         self._ends: dict[str, float] = {}
 
-    def code(self, role: PageRole) -> str:
+    def code(self, role: WebUiRole) -> str:
         """Make a login code for a caller who has shown the token of this role."""
         self._forget_expired()
         while len(unused := [code for code, (of, _) in self._codes.items() if of == role]) >= CODES_MAX:
@@ -108,7 +108,7 @@ class Sessions:
         while len(same := [session for session in self._open.values() if among(session)]) >= most:
             self.leave(same[0])
 
-    def _begin(self, role: PageRole, subject: str) -> Session:
+    def _begin(self, role: WebUiRole, subject: str) -> Session:
         session = Session(self._draw(), self._draw(), role, self._clock() + self.lasts_s, subject)
         self._open[session.cookie], self._ends[session.cookie] = session, session.until
         return session

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias, cast
 from comity.attestation.state_machines.pooling import tables_in_force
 from comity.attestation.state_machines.releases import classes_for_version
 from comity.node.client.coalition_choice import label
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.epoch_proposals import proposals
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import credentials_for, entitled, entitlements
@@ -28,7 +28,7 @@ from comity.node.views.invalidated_versions import own_wrong, wrong_version
 from comity.node.views.paging import newest_stored
 from comity.node.views.request_facts import request_facts
 from comity.node.views.why import why
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.serialization.verified import is_a, is_decision
@@ -95,7 +95,7 @@ def _for_person(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]
     people = {credential.body.subject for credential in credentials}
     governance, now = core.holdings.governance(), core.clock.now()
     for row in rows:
-        version = core.holdings.get(bytes.fromhex(row.get("version", "")), Actuation)
+        version = core.holdings.get(bytes.fromhex(row.get("version", "")), MaterializationRecord)
         if version is not None and governance is not None:
             held = set[str]()
             for credential in credentials:
@@ -200,7 +200,9 @@ def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
     shown = intents_and_decisions.intent(core, intent_id)
     asked = core.holdings.get(intent_id, Intent)
     if asked is None:
-        raise Refused("not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404)
+        raise RequestRefusedError(
+            "not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404
+        )
     # Approvals that were withdrawn or have expired are needed again, even before the members are asked again.
     ended = (row for row in shown["approvals"] if row["state"] in ("withdrawn", "expired"))
     wanted = classes_wanted(shown.get("needs", ())).union(*(row["classes"] for row in ended))

@@ -10,11 +10,11 @@ from typing import Annotated, Literal
 import msgspec
 
 from comity.protocol.limits import RECORD_BYTES_MAX, SIGNED_NOTE_BYTES_MAX
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import Code, Digest, Natural, Salt, ShortText
 
 
-class Checkpoint(Form, frozen=True):
+class Checkpoint(CanonicalStruct, frozen=True):
     """How far one log of the signing node goes, and the root of the tree over it (RFC 9162, section 2.1).
 
     `signature` is the node key's signature over the text of the checkpoint (C2SP tlog-checkpoint), so that readers of
@@ -30,7 +30,7 @@ class Checkpoint(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Cosignature(Form, frozen=True):
+class Cosignature(CanonicalStruct, frozen=True):
     """The node has checked that a log only grew to the checkpoint that the header's subject names.
 
     `signature` is one of C2SP cosignature/v1 over that checkpoint's text, with the header's `at` as its time.
@@ -42,7 +42,7 @@ class Cosignature(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Misbehaviour(Form, frozen=True):
+class MisbehaviorProof(CanonicalStruct, frozen=True):
     """A proof that an author contradicted itself: two records, whole, that cannot both be honest.
 
     `rule` is `two_votes`, `two_asks` or `two_actuations`. The reader need not trust the author of the proof.
@@ -57,7 +57,7 @@ class Misbehaviour(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Erased(Form, frozen=True):
+class ErasureRecord(CanonicalStruct, frozen=True):
     """States that the body of the record that the header's subject names was erased, and the ground for this."""
 
     salt: Salt

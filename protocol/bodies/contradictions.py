@@ -11,34 +11,34 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, TypeAlias
 
-from comity.protocol.bodies.accountability import Misbehaviour
-from comity.protocol.bodies.execution import Actuation, Ask, Vote
+from comity.protocol.bodies.accountability import MisbehaviorProof
+from comity.protocol.bodies.execution import MaterializationRecord, Vote, VoteRequest
 from comity.protocol.limits import BODY_BYTES_MAX, SALT_BYTES
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.verified import AnyRecord
 
-Slot: TypeAlias = tuple[str, str, str, int]
+VersionSlot: TypeAlias = tuple[str, str, str, int]
 """Writer, asset, partition and generation."""
-Round: TypeAlias = tuple[str, str, bytes, bytes, int, bytes]
+VotingRound: TypeAlias = tuple[str, str, bytes, bytes, int, bytes]
 """Kind, member, key, intent, t, and for a vote its scope."""
 
 RULES: Final = {"two_votes": "vote", "two_asks": "ask", "two_actuations": "actuation"}
 """The rules that two records can break together, each with the kind of both records."""
 
 
-def slot_of(record: AnyRecord) -> Slot | None:
+def slot_of(record: AnyRecord) -> VersionSlot | None:
     """The slot of a promoted actuation; None for any other record.
 
     A slot may have only one promoted actuation. Voters and the verifiers of bundles both apply this rule.
     """
     body = record.body
-    if not isinstance(body, Actuation) or record.header.outcome != "promoted":
+    if not isinstance(body, MaterializationRecord) or record.header.outcome != "promoted":
         return None
     return (record.member, body.asset, body.partition, body.generation)
 
 
-def round_of(record: AnyRecord) -> Round | None:
+def round_of(record: AnyRecord) -> VotingRound | None:
     """The round of an ask or a vote; None for any other record.
 
     A key may sign one ask for an intent and a t, and one vote on them in each scope.
@@ -46,7 +46,7 @@ def round_of(record: AnyRecord) -> Round | None:
     match record.body:
         case Vote() as vote:
             return ("vote", record.member, record.header.key, vote.intent, vote.t, vote.scope)
-        case Ask() as ask:
+        case VoteRequest() as ask:
             return ("ask", record.member, record.header.key, ask.intent, ask.t, b"")
         case _:
             return None
@@ -68,7 +68,7 @@ def rule_of(record: AnyRecord) -> str:
     return next((rule for rule, kind in RULES.items() if kind == record.header.kind), "")
 
 
-def proof_of(one: AnyRecord, other: AnyRecord) -> Misbehaviour | None:
+def proof_of(one: AnyRecord, other: AnyRecord) -> MisbehaviorProof | None:
     """The body of the proof that two records contradict each other.
 
     Returns None if they do not contradict each other, or if both do not fit into one body.
@@ -76,11 +76,11 @@ def proof_of(one: AnyRecord, other: AnyRecord) -> Misbehaviour | None:
     if not contradict(one, other):
         return None
     records = tuple(r.record.encoded() for r in sorted((one, other), key=lambda r: r.id))
-    body = Misbehaviour(salt=bytes(SALT_BYTES), rule=rule_of(one), records=records)
+    body = MisbehaviorProof(salt=bytes(SALT_BYTES), rule=rule_of(one), records=records)
     return body if len(encode(body)) <= BODY_BYTES_MAX else None
 
 
-def records_in_proof(body: Misbehaviour) -> tuple[SignedRecord, ...]:
+def records_in_proof(body: MisbehaviorProof) -> tuple[SignedRecord, ...]:
     """The two records of a proof, not verified. Empty if this version does not know the proof's rule.
 
     Raises:
@@ -91,6 +91,6 @@ def records_in_proof(body: Misbehaviour) -> tuple[SignedRecord, ...]:
     return tuple(decode_record(data) for data in body.records)
 
 
-def accused_by(body: Misbehaviour) -> frozenset[str]:
+def accused_by(body: MisbehaviorProof) -> frozenset[str]:
     """The member that a verified proof accuses. Empty if this version does not know the proof's rule."""
     return frozenset(record.header.member for record in records_in_proof(body))

@@ -14,15 +14,17 @@ from typing import Final, Literal, TypeAlias, get_args
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.serialization.identifiers import Timestamp, has_form, sha256
 
-Control: TypeAlias = Literal["log_begins", "records_lost", "audit_mode", "pruned"]
+ControlClaim: TypeAlias = Literal["log_begins", "records_lost", "audit_mode", "pruned"]
 """The claims of these records."""
 
 
-def control_subject(claim: Control) -> bytes:
+def control_subject(claim: ControlClaim) -> bytes:
     return sha256(f"comity control {claim}".encode())
 
 
-CONTROLS: Final[dict[bytes, Control]] = {control_subject(claim): claim for claim in get_args(Control)}
+CONTROLS: Final[dict[bytes, ControlClaim]] = {
+    control_subject(claim): claim for claim in get_args(ControlClaim)
+}
 """The claims, by their subjects."""
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypedDict
 from comity.protocol.decision_inputs.column_classes import folded
 
 if TYPE_CHECKING:
-    from comity.protocol.bodies.execution import Actuation, Content
+    from comity.protocol.bodies.execution import Content, MaterializationRecord
 
 ENGINE_TABLE: Final = "application/vnd.comity.engine-table.v1"
 _APPLIED: Final = "; permit=applied"
@@ -43,7 +43,7 @@ def enforcement_of(media_type: str) -> str:
     return "checked" if is_only_checked(media_type) else "applied" if _APPLIED in media_type else ""
 
 
-class Enforced(TypedDict, total=False):
+class EnforcementDetails(TypedDict, total=False):
     """How a version was held to its permit."""
 
     enforcement: str
@@ -59,7 +59,7 @@ class Enforced(TypedDict, total=False):
     `columns_not_allowed`."""
 
 
-def enforced(version: Actuation, beyond: list[str]) -> tuple[list[str], Enforced]:
+def enforced(version: MaterializationRecord, beyond: list[str]) -> tuple[list[str], EnforcementDetails]:
     """The columns that count as withheld from a version, and what else its record says. All views ask here.
 
     Args:
@@ -77,7 +77,7 @@ def enforced(version: Actuation, beyond: list[str]) -> tuple[list[str], Enforced
     return sorted(version.withheld, key=lambda name: places.get(folded(name), len(places))), how
 
 
-def enforced_on(content: Content, beyond: list[str]) -> tuple[list[str], Enforced]:
+def enforced_on(content: Content, beyond: list[str]) -> tuple[list[str], EnforcementDetails]:
     """As `enforced`, from the content alone. Reports up to form 5 know no more."""
     how, dialect = enforcement_of(content.media_type), re.search(r"dialect=([\w.-]+)", content.media_type)
     if not how:
@@ -97,7 +97,7 @@ def enforced_on(content: Content, beyond: list[str]) -> tuple[list[str], Enforce
     return [], {"enforcement": how, "seen": seen, "columns_not_allowed": beyond}
 
 
-def not_allowed(how: Enforced) -> str:
+def not_allowed(how: EnforcementDetails) -> str:
     """The sentence about the columns that a table may not have, and did not have; empty if there are none."""
     names = ", ".join(how.get("columns_not_allowed", ()))
     return names and f"When Comity checked the table, it did not contain these disallowed columns: {names}."

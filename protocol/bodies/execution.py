@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.bodies.governance import ColumnName
-from comity.protocol.bodies.outcome import Cause, Extent, Mode, Obligation, Outcome, Parameter
+from comity.protocol.bodies.outcome import Cause, Extent, Obligation, Outcome, OutcomeKind, Parameter
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
@@ -31,7 +31,7 @@ from comity.protocol.limits import (
     SIGNED_NOTE_BYTES_MAX,
     TERMS_MAX,
 )
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import (
     AssetId,
     AssetPattern,
@@ -60,7 +60,7 @@ def _require_ascending(name: str, ids: tuple[bytes, ...]) -> None:
         raise ValueError(f"{name} must be sorted in ascending order without duplicate IDs")
 
 
-class Item(Form, frozen=True):
+class OutputPartition(CanonicalStruct, frozen=True):
     """One slot to fill: the asset's partition, its next generation, and the version that it replaces.
 
     `inputs` are the actuations that this item reads in addition to those of its class.
@@ -72,7 +72,7 @@ class Item(Form, frozen=True):
     inputs: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=INPUTS_MAX)] = ()
 
 
-class ColumnNote(Form, frozen=True):
+class ColumnAnnotation(CanonicalStruct, frozen=True):
     """The requester's word on one column of an output: further classes, and the columns of inputs that it is made from.
 
     A note can only add classes to the column. `copy_of` names columns of inputs whose values the step has seen in it:
@@ -85,14 +85,14 @@ class ColumnNote(Form, frozen=True):
     copy_of: Columns = ()
 
 
-class Vouched(Form, frozen=True):
+class VouchedState(CanonicalStruct, frozen=True):
     """The state of some versions in a recognised coalition, with its names for owners and classes."""
 
     coalition: Digest
     state: GovernanceState
 
 
-class Crossing(Form, frozen=True):
+class Crossing(CanonicalStruct, frozen=True):
     """Data that an output is made from, and that only another coalition of the writer has records of.
 
     `origin` names the versions to the writer alone. `state` is their governance state by the writer's own word. `asset`
@@ -104,10 +104,10 @@ class Crossing(Form, frozen=True):
     state: GovernanceState
     asset: AssetId | None = None
     marked: bool = False
-    vouched: Vouched | None = None
+    vouched: VouchedState | None = None
 
 
-class ItemClass(Form, frozen=True):
+class PartitionGroup(CanonicalStruct, frozen=True):
     """Items of one asset with equal governance facts, judged once.
 
     `columns` is the declared output type, empty if the output is not a table. `inputs` are the actuations that every
@@ -119,14 +119,14 @@ class ItemClass(Form, frozen=True):
     """
 
     asset: AssetId
-    items: Annotated[tuple[Item, ...], msgspec.Meta(min_length=1, max_length=ITEMS_MAX)]
+    items: Annotated[tuple[OutputPartition, ...], msgspec.Meta(min_length=1, max_length=ITEMS_MAX)]
     columns: Columns = ()
     inputs: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=INPUTS_MAX)] = ()
     media_type: ShortText = ""
     reversible: bool = False
     external_effect: bool = False
     parents: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=CLASSES_MAX)] = ()
-    column_notes: Annotated[tuple[ColumnNote, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
+    column_notes: Annotated[tuple[ColumnAnnotation, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
     crossings: Annotated[tuple[Crossing, ...], msgspec.Meta(max_length=CROSSINGS_MAX)] = ()
     source: Digest | None = None
     listed: bool = False
@@ -150,7 +150,7 @@ class ItemClass(Form, frozen=True):
         return next((i for i, item in enumerate(self.items) if item.partition == partition), None)
 
 
-class CodeReference(Form, frozen=True):
+class CodeReference(CanonicalStruct, frozen=True):
     """The code that is to run. `authors` and `reviewers` count only before the fourth edition, and nodes state none."""
 
     digest: Digest
@@ -160,7 +160,7 @@ class CodeReference(Form, frozen=True):
     reviewers: Annotated[tuple[SpiffeId, ...], msgspec.Meta(max_length=16)] = ()
 
 
-class RunReference(Form, frozen=True):
+class RunReference(CanonicalStruct, frozen=True):
     """The origin of an intent: the orchestrator and its own names for the run, step and job."""
 
     orchestrator: ShortText
@@ -169,7 +169,7 @@ class RunReference(Form, frozen=True):
     job: ShortText = ""
 
 
-class Intent(Form, frozen=True):
+class Intent(CanonicalStruct, frozen=True):
     """A signed observation of intent: the assets that a requester wants to make, the inputs, code and authority.
 
     Only the organization that writes an asset files intents for it. After `expires` no ask may name it.
@@ -181,7 +181,7 @@ class Intent(Form, frozen=True):
     purpose: Code
     code: CodeReference
     run: RunReference
-    classes: Annotated[tuple[ItemClass, ...], msgspec.Meta(min_length=1, max_length=CLASSES_MAX)]
+    classes: Annotated[tuple[PartitionGroup, ...], msgspec.Meta(min_length=1, max_length=CLASSES_MAX)]
     expires: Timestamp
     attempts_max: Annotated[int, msgspec.Meta(ge=1, le=100)]
     critical: tuple[ShortText, ...] = ()
@@ -195,7 +195,7 @@ class Intent(Form, frozen=True):
         return frozenset(chain.from_iterable(group.all_inputs() for group in self.classes))
 
 
-class LaunchTicket(Form, frozen=True):
+class LaunchTicket(CanonicalStruct, frozen=True):
     """A person's or agent's own signed request for a run. It is good for one run, until it expires.
 
     The header's `authority` is the credential under which the subject acts.
@@ -212,7 +212,7 @@ class LaunchTicket(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Observation(Form, frozen=True):
+class Observation(CanonicalStruct, frozen=True):
     """A fact that its author answers for: a check's result, an approval, a dispute or other support.
 
     The header's subject names the records that the observation is about, and the header's outcome is its result.
@@ -229,7 +229,7 @@ class Observation(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class ContextMeasurement(Form, frozen=True):
+class ContextMeasurement(CanonicalStruct, frozen=True):
     """The measurements that a Python process took of itself (evidence of tier 1).
 
     `distributions` is the digest of the sorted list of installed distributions with the digests of their RECORD
@@ -249,7 +249,7 @@ class ContextMeasurement(Form, frozen=True):
     sources: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=CLASSES_MAX)] = ()
 
 
-class Attestation(Form, frozen=True):
+class Attestation(CanonicalStruct, frozen=True):
     """Evidence of an execution context, bound to one intent (RFC 9334, section 8.1).
 
     `binding` is the digest that ties it to intent, node key, context key, measurement and challenges.
@@ -268,7 +268,7 @@ class Attestation(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Appraisal(Form, frozen=True):
+class Appraisal(CanonicalStruct, frozen=True):
     """A member's verdict on evidence (RFC 9334, section 8.4), modelled on an EAR result.
 
     `claims` are those of the trustworthiness vector of AR4SI, such as `executables` or `hardware`, from -128 to 127.
@@ -286,7 +286,7 @@ class Appraisal(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Challenge(Form, frozen=True):
+class Challenge(CanonicalStruct, frozen=True):
     """Random bytes of a member. Evidence of the next minute names them, which shows that it was not prepared ahead.
 
     A challenge for a TPM has a secret in `wrapped`, and its digest as `nonce`. `tpm` names an endorsement certificate
@@ -300,14 +300,14 @@ class Challenge(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class ScopeEpoch(Form, frozen=True):
+class ScopeEpoch(CanonicalStruct, frozen=True):
     """A scope, and the epoch in force in it."""
 
     scope: Digest
     epoch: Digest
 
 
-class Ask(Form, frozen=True):
+class VoteRequest(CanonicalStruct, frozen=True):
     """The requester's one question: this intent, at this time, under these epochs, on this evidence.
 
     `relied` are the ids of every favourable record that the requester relies on, sorted. With `lineage` the requester
@@ -326,7 +326,7 @@ class Ask(Form, frozen=True):
         _require_ascending("relied", self.relied)
 
 
-class ClassJudgement(Form, frozen=True):
+class GroupEvaluation(CanonicalStruct, frozen=True):
     """A voter's judgement of one class of an intent.
 
     `state` is the governance state that the output will have, and `weight` is the weight of the intent. Both follow
@@ -340,7 +340,7 @@ class ClassJudgement(Form, frozen=True):
     live: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=OWNERS_MAX)] = ()
 
 
-class Vote(Form, frozen=True):
+class Vote(CanonicalStruct, frozen=True):
     """One organization's judgement of one ask.
 
     `judgements` holds one per class of the intent, in its order. `adverse` names the adverse records that were
@@ -355,7 +355,7 @@ class Vote(Form, frozen=True):
     epoch: Digest
     engine: Digest
     expires: Timestamp
-    judgements: Annotated[tuple[ClassJudgement, ...], msgspec.Meta(min_length=1, max_length=CLASSES_MAX)]
+    judgements: Annotated[tuple[GroupEvaluation, ...], msgspec.Meta(min_length=1, max_length=CLASSES_MAX)]
     working: Digest
     adverse: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=ADVERSE_PER_VOTE_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
@@ -364,7 +364,7 @@ class Vote(Form, frozen=True):
         _require_ascending("adverse", self.adverse)
 
 
-class Claim(Form, frozen=True):
+class Claim(CanonicalStruct, frozen=True):
     """The part of a permit for one class of the intent.
 
     `index` is the position of the class in the intent. `mode`, `extent` and `obligations` say what is allowed, and
@@ -372,7 +372,7 @@ class Claim(Form, frozen=True):
     """
 
     index: Annotated[int, msgspec.Meta(ge=0, lt=CLASSES_MAX)]
-    mode: Mode
+    mode: OutcomeKind
     extent: Extent
     state: GovernanceState
     obligations: tuple[Obligation, ...] = ()
@@ -382,7 +382,7 @@ class Claim(Form, frozen=True):
         return Outcome(mode=self.mode, extent=self.extent, obligations=self.obligations)
 
 
-class Permit(Form, frozen=True):
+class Permit(CanonicalStruct, frozen=True):
     """Claims, with the ids of at least a quorum of votes that each support all of the claims.
 
     Classes without a claim are not permitted. `expires` is the earliest expiry among the votes.
@@ -403,7 +403,7 @@ class Permit(Form, frozen=True):
         _require_ascending("votes", self.votes)
 
 
-class Refusal(Form, frozen=True):
+class Refusal(CanonicalStruct, frozen=True):
     """A quorum of votes of one ask that each refuse every class."""
 
     salt: Salt
@@ -419,7 +419,7 @@ class Refusal(Form, frozen=True):
         _require_ascending("votes", self.votes)
 
 
-class Start(Form, frozen=True):
+class Start(CanonicalStruct, frozen=True):
     """The work on one output begins under a permit, or on many partitions of it. Fsynced before the work.
 
     With `last`, the start covers all partitions of the intent from `partition` to `last`, in the order of code points.
@@ -439,7 +439,7 @@ class Start(Form, frozen=True):
         return partition == self.partition or self.partition < partition <= self.last
 
 
-class Content(Form, frozen=True):
+class Content(CanonicalStruct, frozen=True):
     """The content of one version of an asset.
 
     `bound_by` says what `digest` covers: None for the bytes, `table` for a table in whatever form its store keeps it,
@@ -456,14 +456,14 @@ class Content(Form, frozen=True):
     salted: bool = False
 
 
-class SharedFile(Form, frozen=True):
+class SharedFile(CanonicalStruct, frozen=True):
     """The Parquet file in which a version travels to partners, if its store keeps it in another form."""
 
     digest: Digest
     size: Natural
 
 
-class Metering(Form, frozen=True):
+class Metering(CanonicalStruct, frozen=True):
     """The figures by which a governed materialization is counted."""
 
     authority: Digest
@@ -472,7 +472,7 @@ class Metering(Form, frozen=True):
     duration_ms: Natural = 0
 
 
-class Actuation(Form, frozen=True):
+class MaterializationRecord(CanonicalStruct, frozen=True):
     """The result of the work on one output. The next consumer names this record as its input.
 
     The header's outcome is the state of the output: `staged`, `promoted`, `rolled_back` or `quarantined`. The
@@ -508,7 +508,7 @@ class Actuation(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Verification(Form, frozen=True):
+class Verification(CanonicalStruct, frozen=True):
     """A check of the result of an actuation, which the header's subject names."""
 
     salt: Salt
@@ -516,7 +516,7 @@ class Verification(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Transition(Form, frozen=True):
+class Transition(CanonicalStruct, frozen=True):
     """An owner's explicit permission: it gives up its ownership of outputs, or allows a lower tier or a crossing.
 
     A transition applies to outputs of `asset` made for `purpose`, or for any purpose if `purpose` is empty. Type
@@ -535,7 +535,7 @@ class Transition(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class ShareRelease(Form, frozen=True):
+class ShareRelease(CanonicalStruct, frozen=True):
     """The writer's node gives the keys of some versions of one sealed asset. Fsynced before the keys leave.
 
     Under a permit, `to` is the requester of its intent. For a `look` it is the person. For a `check` it is the node,

@@ -29,8 +29,8 @@ from comity.protocol.limits import (
     STRING_BYTES_MAX,
     TERMS_MAX,
 )
-from comity.protocol.pooling.terms import TABLES_MAX, Terms
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.pooling.terms import TABLES_MAX, TableTerms
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import (
     SHOWN,
     AssetPattern,
@@ -52,7 +52,7 @@ from comity.protocol.serialization.identifiers import (
 Suite: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9+-]{0,31}\Z")]
 ColumnName: TypeAlias = Annotated[str, msgspec.Meta(pattern=SHOWN, min_length=1, max_length=COLUMN_CHARS_MAX)]
 Patterns: TypeAlias = Annotated[tuple[AssetPattern, ...], msgspec.Meta(max_length=PATTERNS_MAX)]
-_Listed: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=256)]
+_DigestList: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=256)]
 RuleText: TypeAlias = Annotated[str, msgspec.Meta(max_length=STRING_BYTES_MAX)]
 OwnerRuleText: TypeAlias = Annotated[str, msgspec.Meta(max_length=OWNER_RULES_BYTES_MAX)]
 BALLOT_CERTIFICATE_BYTES_MAX: Final = 16_384
@@ -63,14 +63,14 @@ OWNER_POLICY_NAME: Final = "owner"
 """The only name that an owner policy may have. With one name, the highest number is always the newest policy."""
 
 
-class PublicKey(Form, frozen=True, order=True):
+class PublicKey(CanonicalStruct, frozen=True, order=True):
     """A public key and the suite in which it signs. Its id is given by `key_id`."""
 
     suite: Suite
     value: Annotated[bytes, msgspec.Meta(min_length=1, max_length=4_096)]
 
 
-class Member(Form, frozen=True):
+class Member(CanonicalStruct, frozen=True):
     """An organization in an epoch: its own keys, and the namespaces in which it alone writes assets."""
 
     id: MemberId
@@ -80,7 +80,7 @@ class Member(Form, frozen=True):
     ]
 
 
-class Epoch(Form, frozen=True):
+class Epoch(CanonicalStruct, frozen=True):
     """The members of a coalition and its rules: the one thing that a quorum decides.
 
     `taxonomy` and `policies` are digests of record bodies, not record ids: these records name the genesis, so
@@ -117,7 +117,7 @@ class Epoch(Form, frozen=True):
         return [("taxonomy", self.taxonomy), *(("policy", digest) for digest in self.policies)]
 
 
-class NodeCertificate(Form, frozen=True):
+class NodeCertificate(CanonicalStruct, frozen=True):
     """An organization's certificate for the key of one of its nodes, for a limited time.
 
     `transport_key` is the Ed25519 key of the node's connections. It authorises connections and signs no records.
@@ -132,7 +132,7 @@ class NodeCertificate(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class AuthorityClass(Form, frozen=True):
+class AuthorityClass(CanonicalStruct, frozen=True):
     """A published class of authority.
 
     `weight` is the weight that the class alone gives to an intent. `issuers` are the members that may issue
@@ -145,7 +145,7 @@ class AuthorityClass(Form, frozen=True):
     within: ClassName | None = None
 
 
-class Taxonomy(Form, frozen=True):
+class Taxonomy(CanonicalStruct, frozen=True):
     """The published classes of authority of a coalition."""
 
     salt: Salt
@@ -153,7 +153,7 @@ class Taxonomy(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class ColumnClass(Form, frozen=True):
+class ColumnClass(CanonicalStruct, frozen=True):
     """The class that a policy gives to a column, e.g. `quasi_identifier`."""
 
     name: ColumnName
@@ -164,7 +164,7 @@ _Columns: TypeAlias = Annotated[tuple[ColumnName, ...], msgspec.Meta(max_length=
 _ColumnClasses: TypeAlias = Annotated[tuple[ColumnClass, ...], msgspec.Meta(max_length=COLUMNS_MAX)]
 
 
-class Export(Form, frozen=True):
+class Export(CanonicalStruct, frozen=True):
     """The columns that may leave in an asset. All names count in any letter case.
 
     The asset has only `columns`, or with `any_column` whichever it turns out to have. Some of them leave although they
@@ -183,7 +183,7 @@ class Export(Form, frozen=True):
     withheld: _Columns = ()
 
 
-class AssetRule(Form, frozen=True):
+class AssetRule(CanonicalStruct, frozen=True):
     """A pattern of governed assets and their classes. The first rule whose pattern matches an asset applies to it.
 
     `columns` are the known columns of the asset. If a step declares no columns, the node declares these in the intent.
@@ -213,7 +213,7 @@ class AssetRule(Form, frozen=True):
         return False if self.bound else self.unbound or None
 
 
-class Purpose(Form, frozen=True):
+class Purpose(CanonicalStruct, frozen=True):
     """A purpose, the columns that it needs, and the ways of work that serve it: only `staged` if none is named."""
 
     name: Code
@@ -221,7 +221,7 @@ class Purpose(Form, frozen=True):
     ways: Annotated[tuple[Code, ...], msgspec.Meta(max_length=WAYS_MAX)] = ()
 
 
-class Release(Form, frozen=True):
+class Release(CanonicalStruct, frozen=True):
     """The members that may get copies of data of one class.
 
     `data_class` covers the classes within it, too. `recipients` are members, or `*` for every member. `approvals` are
@@ -242,7 +242,7 @@ class Release(Form, frozen=True):
             )
 
 
-class Recognition(Form, frozen=True):
+class Recognition(CanonicalStruct, frozen=True):
     """Another coalition whose vouchers count here. The first five fields are those of its roots.
 
     `classes` translates its classes of data and of columns. `tier` is the highest tier that rules see for its data.
@@ -259,7 +259,7 @@ class Recognition(Form, frozen=True):
     not_after: Timestamp = 0
 
 
-class Policy(Form, frozen=True):
+class Policy(CanonicalStruct, frozen=True):
     """A bundle: Cedar rules, and the classification that they refer to.
 
     `weight_min` is the weight that an intent must reach. `observation_weight` is the weight that each other member adds
@@ -284,7 +284,7 @@ class Policy(Form, frozen=True):
     releases: Annotated[tuple[Release, ...], msgspec.Meta(max_length=256)] = ()
     sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
     recognises: Annotated[tuple[Recognition, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
-    tables: Annotated[tuple[Terms, ...], msgspec.Meta(max_length=TABLES_MAX)] = ()
+    tables: Annotated[tuple[TableTerms, ...], msgspec.Meta(max_length=TABLES_MAX)] = ()
     closed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
     column_classes: _ColumnClasses = ()
     critical: tuple[ShortText, ...] = ()
@@ -308,7 +308,7 @@ class Policy(Form, frozen=True):
         return msgspec.structs.replace(self, salt=other.salt) == other
 
 
-class Consent(Form, frozen=True):
+class Consent(CanonicalStruct, frozen=True):
     """How an owner consents to the use of its data of one class (`*` for every other class)."""
 
     data_class: ShortText
@@ -316,7 +316,7 @@ class Consent(Form, frozen=True):
     until: Timestamp = 0
 
 
-class OwnerPolicy(Form, frozen=True):
+class OwnerPolicy(CanonicalStruct, frozen=True):
     """An owner's policy: its consent for each data class, and rules that bind every user of its data.
 
     Its header has the name `owner`.
@@ -332,7 +332,7 @@ class OwnerPolicy(Form, frozen=True):
             raise ValueError(f"an owner's rules must be at most {OWNER_RULES_BYTES_MAX} bytes")
 
 
-class Credential(Form, frozen=True):
+class Credential(CanonicalStruct, frozen=True):
     """Authority within the taxonomy, held by the key of a person, an agent or a code location.
 
     A chain leads from the taxonomy to the subject; each link narrows in every field. The first link is signed
@@ -362,7 +362,7 @@ class Credential(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Revocation(Form, frozen=True):
+class Revocation(CanonicalStruct, frozen=True):
     """Revokes the record that the header's subject names. For each voter it takes effect when the voter holds it.
 
     `compromised_since` marks more records as doubtful. It does not annul work that was started.
@@ -374,7 +374,7 @@ class Revocation(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Suspension(Form, frozen=True):
+class Suspension(CanonicalStruct, frozen=True):
     """Suspends the record that the header's subject names: until a given time it counts as revoked."""
 
     salt: Salt
@@ -383,7 +383,7 @@ class Suspension(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Address(Form, frozen=True):
+class Address(CanonicalStruct, frozen=True):
     """The network addresses of a node. If a node has several such records, the one with the highest number applies."""
 
     salt: Salt
@@ -392,14 +392,14 @@ class Address(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Acknowledgement(Form, frozen=True):
+class Acknowledgement(CanonicalStruct, frozen=True):
     """Confirms that the node's organization holds, on disk, the adverse records that the header's subject names."""
 
     salt: Salt
     critical: tuple[ShortText, ...] = ()
 
 
-class Comment(Form, frozen=True):
+class Comment(CanonicalStruct, frozen=True):
     """A remark on the records that the header's subject names, as a code with parameters.
 
     It has no free text: what people write may be personal, and a governance record is never erased.
@@ -411,7 +411,7 @@ class Comment(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Endorsement(Form, frozen=True):
+class Endorsement(CanonicalStruct, frozen=True):
     """The statement of a hardware maker or an appraiser about a kind of execution context (RFC 9334, section 8.2).
 
     It holds the certificates, revocation lists and firmware status by which evidence of type `type` is appraised.
@@ -426,7 +426,7 @@ class Endorsement(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class ReferenceValues(Form, frozen=True):
+class ReferenceValues(CanonicalStruct, frozen=True):
     """Measurements of execution contexts that the publisher recognises.
 
     `distributions`, `code` and `locks` are about software. The other fields are about machines whose evidence is of the
@@ -439,16 +439,16 @@ class ReferenceValues(Form, frozen=True):
     distributions: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=256)] = ()
     code: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=1_024)] = ()
     not_after: Timestamp = 0
-    locks: _Listed = ()
+    locks: _DigestList = ()
     type: Hardware | None = None
-    platforms: _Listed = ()
-    images: _Listed = ()
-    roots: _Listed = ()
+    platforms: _DigestList = ()
+    images: _DigestList = ()
+    roots: _DigestList = ()
     firmware: Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=16)] = ()
     critical: tuple[ShortText, ...] = ()
 
 
-class Proposal(Form, frozen=True):
+class Proposal(CanonicalStruct, frozen=True):
     """The member whose turn a ballot is proposes the epoch that is to follow `previous`.
 
     This version writes no proposals: the member whose turn it is prepares first, and every member holds all `prepare`
@@ -463,7 +463,7 @@ class Proposal(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Prepare(Form, frozen=True):
+class Prepare(CanonicalStruct, frozen=True):
     """A member prepares one epoch in a ballot, and no other in that ballot. `epoch` is the id of its record."""
 
     salt: Salt
@@ -474,7 +474,7 @@ class Prepare(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Commit(Form, frozen=True):
+class Commit(CanonicalStruct, frozen=True):
     """A member that saw a quorum prepare an epoch commits it, and votes no more under `previous`."""
 
     salt: Salt

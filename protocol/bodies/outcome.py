@@ -16,11 +16,11 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 
 from comity.protocol.limits import COLUMNS_MAX, ITEMS_MAX, RANGES_MAX
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.identifiers import Code, Int, ShortText
 
 
-class Mode(enum.StrEnum):
+class OutcomeKind(enum.StrEnum):
     """The defined set of modes, from the least permissive."""
 
     REFUSE = "refuse"
@@ -37,7 +37,7 @@ class Mode(enum.StrEnum):
         return _RANKS[self]
 
 
-_RANKS: Final = {mode: rank for rank, mode in enumerate(Mode)}
+_RANKS: Final = {mode: rank for rank, mode in enumerate(OutcomeKind)}
 
 _Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=max(ITEMS_MAX, COLUMNS_MAX))]
 Range: TypeAlias = tuple[_Index, _Index]
@@ -48,22 +48,22 @@ Ranges: TypeAlias = Annotated[tuple[Range, ...], msgspec.Meta(max_length=RANGES_
 Parameter: TypeAlias = Int | ShortText
 
 
-class Term(Form, frozen=True):
+class ParameterizedCode(CanonicalStruct, frozen=True):
     """A stable code with typed parameters. People read the code's page; programs read the parameters."""
 
     code: Code
     parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=8)] = {}  # noqa: RUF012  # msgspec copies it
 
 
-class Obligation(Term, frozen=True):
+class Obligation(ParameterizedCode, frozen=True):
     """Something that the actuation must do, e.g. `min_group_rows` with `column` and `rows`."""
 
 
-class Need(Term, frozen=True):
+class Need(ParameterizedCode, frozen=True):
     """Something whose arrival would lift a deferral, e.g. `approval` with `class`."""
 
 
-class Cause(Form, frozen=True):
+class Cause(CanonicalStruct, frozen=True):
     """Why an outcome is less than *execute*.
 
     `rule` is the `@id` of the policy rule that fired, or empty if an invariant of the protocol is the cause.
@@ -77,7 +77,7 @@ class Cause(Form, frozen=True):
 _EXTENT_EMPTY: Final = Cause(code="extent_empty")
 
 
-class Extent(Form, frozen=True):
+class Extent(CanonicalStruct, frozen=True):
     """Which of the declared items and columns of one class: indices into the intent's own lists.
 
     If an extent is permitted, every subset of it is permitted, too. If a class declares no columns, its extents have
@@ -92,10 +92,10 @@ class Extent(Form, frozen=True):
             raise ValueError("ranges must be ascending, with first <= last and a gap between adjacent ranges")
 
 
-class Outcome(Form, frozen=True):
+class Outcome(CanonicalStruct, frozen=True):
     """The decision on one class of items: how far it may go, and why not further."""
 
-    mode: Mode
+    mode: OutcomeKind
     extent: Extent
     obligations: tuple[Obligation, ...] = ()
     needs: tuple[Need, ...] = ()
@@ -185,7 +185,7 @@ def extent_is_empty(extent: Extent, full: Extent) -> bool:
 
 def execute(full: Extent) -> Outcome:
     """The top of the lattice for a class of that extent."""
-    return Outcome(mode=Mode.EXECUTE, extent=full)
+    return Outcome(mode=OutcomeKind.EXECUTE, extent=full)
 
 
 def normal(outcome: Outcome, full: Extent) -> Outcome:
@@ -200,9 +200,9 @@ def normal(outcome: Outcome, full: Extent) -> Outcome:
     if extent_is_empty(outcome.extent, full):
         if _EXTENT_EMPTY not in causes:
             causes = union(causes, (_EXTENT_EMPTY,))
-        mode = Mode.REFUSE
-    elif mode is Mode.EXECUTE and (outcome.obligations or outcome.extent != full):
-        mode = Mode.RESTRICT
+        mode = OutcomeKind.REFUSE
+    elif mode is OutcomeKind.EXECUTE and (outcome.obligations or outcome.extent != full):
+        mode = OutcomeKind.RESTRICT
     if mode is outcome.mode and causes is outcome.causes:
         return outcome
     return msgspec.structs.replace(outcome, mode=mode, causes=causes)
@@ -229,7 +229,7 @@ def supports(own: Outcome, claim: Outcome) -> bool:
     are at least *restrict*, because no permit claims less.
     """
     return (
-        Mode.RESTRICT.rank <= claim.mode.rank <= own.mode.rank
+        OutcomeKind.RESTRICT.rank <= claim.mode.rank <= own.mode.rank
         and extent_within(claim.extent, own.extent)
         and contains(claim.obligations, own.obligations)
     )

@@ -13,7 +13,7 @@ from typing import Final
 
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.decision_inputs.extracts import Statement, source_of
+from comity.protocol.decision_inputs.extracts import SqlStatement, source_of
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import pattern_matches, sha256
 
@@ -41,12 +41,12 @@ def source_digest(lists: Iterable[bytes]) -> bytes:
     return sha256(encode({"domain": "comity source v1", "lists": sorted(set(lists))}))
 
 
-def sql_files(statement: Statement) -> dict[str, bytes]:
+def sql_files(statement: SqlStatement) -> dict[str, bytes]:
     """The only list in the source of an agent's SQL."""
     return {"(statement)": statement.digest()}
 
 
-def sql_source(statement: Statement) -> bytes:
+def sql_source(statement: SqlStatement) -> bytes:
     """The digest that a review of an agent's SQL names."""
     return source_digest([list_digest(sql_files(statement))])
 

@@ -17,7 +17,7 @@ import msgspec
 
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.limits import COLUMN_CLASSES_BYTES_MAX, COLUMNS_MAX
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import AssetId, ClassName, Digest, sha256
 from comity.protocol.serialization.name_escaping import column_spelled
 
@@ -44,7 +44,7 @@ _BETWEEN_WORDS: Final = re.compile(r"[\x00-@\[-`{-\x7f]+|(?<=[a-z])(?=[A-Z])|(?<
 """Only ASCII separates words, so that all versions of Unicode agree."""
 
 
-class ClassedColumns(Form, frozen=True):
+class ClassifiedColumns(CanonicalStruct, frozen=True):
     """The columns of a version that have one class.
 
     `origin` is the asset whose entry in a policy, or whose definition, gave the class; absent if there was no room for
@@ -124,7 +124,9 @@ def classes_withheld(obligations: Iterable[Obligation]) -> frozenset[str]:
     return frozenset(str(term.parameters.get("class")) for term in obligations if term.code == WITHOUT_CLASS)
 
 
-def keys_withheld(classed: Iterable[ClassedColumns], obligations: Iterable[Obligation]) -> frozenset[bytes]:
+def keys_withheld(
+    classed: Iterable[ClassifiedColumns], obligations: Iterable[Obligation]
+) -> frozenset[bytes]:
     """The keys of the columns that an output must not have under these obligations."""
     classes = classes_withheld(obligations)
     return frozenset(key for entry in classed if entry.column_class in classes for key in entry.key_set())

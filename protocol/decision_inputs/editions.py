@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.protocol.bodies.execution import (
-    Actuation,
-    Ask,
     Intent,
-    ItemClass,
+    MaterializationRecord,
+    PartitionGroup,
     Permit,
     Start,
     Transition,
     Vote,
+    VoteRequest,
 )
 from comity.protocol.bodies.governance import Policy
-from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, Voucher
 from comity.protocol.limits import (
     CLASSES_MAX,
     COLUMN_CHARS_MAX,
@@ -39,8 +39,8 @@ from comity.protocol.limits import (
     SIGNING_S_MAX,
     VOTE_BYTES_MAX,
 )
-from comity.protocol.pooling.records import Offer, Question
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.pooling.records import Offer, PooledQuery
+from comity.protocol.serialization.encoding import CanonicalStruct
 
 
 class Edition(enum.IntEnum):
@@ -69,7 +69,7 @@ class Edition(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class EditionLimits:
     """How much the records of an edition may hold.
 
     Attributes:
@@ -91,11 +91,11 @@ class Bounds:
     late_s: int
 
 
-_WIDE: Final = Bounds(
+_WIDE: Final = EditionLimits(
     CLASSES_MAX, COLUMNS_MAX, COLUMN_CHARS_MAX, INPUTS_MAX, RANGES_MAX, VOTE_BYTES_MAX, SIGNING_S_MAX
 )
 BOUNDS: Final = {
-    Edition.FIRST: Bounds(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S),
+    Edition.FIRST: EditionLimits(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S),
     Edition.SECOND: _WIDE,
     Edition.THIRD: _WIDE,
     Edition.FOURTH: _WIDE,
@@ -120,7 +120,7 @@ CHANGES: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Excess:
+class LimitViolation:
     """A value beyond the bounds of an edition: a field of `Bounds` or of a form, the count, and the most allowed."""
 
     what: str
@@ -139,7 +139,7 @@ def engine_for(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> t
     return chosen, engines[chosen]
 
 
-def excess(body: Form, edition: Edition, size: int = 0) -> Excess | None:
+def excess(body: CanonicalStruct, edition: Edition, size: int = 0) -> LimitViolation | None:
     """The first value in a body that is beyond an edition's bounds, or None.
 
     Members that only know this edition cannot read a record beyond it, and refuse everything that comes with it.
@@ -150,73 +150,81 @@ def excess(body: Form, edition: Edition, size: int = 0) -> Excess | None:
     return next((value for value in _sizes(body, edition, size) if value.count > value.most), None)
 
 
-def _sizes(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
+def _sizes(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[LimitViolation]:
     bounds, second, third = BOUNDS[edition], int(edition >= Edition.SECOND), int(edition >= Edition.THIRD)
     match body:
         case Intent():
-            yield Excess("classes", len(body.classes), bounds.classes)
+            yield LimitViolation("classes", len(body.classes), bounds.classes)
             parents = len(body.classes) * second
             sources = sum(group.source is not None for group in body.classes)
-            yield Excess("source", sources, CLASSES_MAX if edition >= Edition.FOURTH else 0)
+            yield LimitViolation("source", sources, CLASSES_MAX if edition >= Edition.FOURTH else 0)
             has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
-            yield Excess("copy_of", has_copies, edition >= Edition.FIFTH)
-            yield Excess("closed", any(group.listed for group in body.classes), edition >= Edition.SIXTH)
+            yield LimitViolation("copy_of", has_copies, edition >= Edition.FIFTH)
+            yield LimitViolation(
+                "closed", any(group.listed for group in body.classes), edition >= Edition.SIXTH
+            )
             for group in body.classes:
                 yield from _class_sizes(group, parents, bounds, third)
-        case Ask():
-            yield Excess("lineage", body.lineage, second)
+        case VoteRequest():
+            yield LimitViolation("lineage", body.lineage, second)
         case Vote():
-            yield Excess("classes", len(body.judgements), bounds.classes)
+            yield LimitViolation("classes", len(body.judgements), bounds.classes)
             extents = (judged.outcome.extent for judged in body.judgements)
-            yield from (Excess("ranges", len(extent.columns), bounds.ranges) for extent in extents)
-            yield Excess("vote_bytes", size, bounds.vote_bytes)
+            yield from (LimitViolation("ranges", len(extent.columns), bounds.ranges) for extent in extents)
+            yield LimitViolation("vote_bytes", size, bounds.vote_bytes)
         case Permit():
-            yield Excess("classes", 1 + max(claim.index for claim in body.claims), bounds.classes)
-            yield from (Excess("ranges", len(claim.extent.columns), bounds.ranges) for claim in body.claims)
+            yield LimitViolation("classes", 1 + max(claim.index for claim in body.claims), bounds.classes)
+            yield from (
+                LimitViolation("ranges", len(claim.extent.columns), bounds.ranges) for claim in body.claims
+            )
         case Start():
-            yield Excess("last", bool(body.last), second)
-        case Actuation():
+            yield LimitViolation("last", bool(body.last), second)
+        case MaterializationRecord():
             yield from _column_sizes(body.content.columns, bounds)
-            yield Excess("inputs", len(body.inputs), bounds.inputs if second else RELIED_MAX)
-            yield Excess("bound_by", body.content.bound_by is not None, second)
+            yield LimitViolation("inputs", len(body.inputs), bounds.inputs if second else RELIED_MAX)
+            yield LimitViolation("bound_by", body.content.bound_by is not None, second)
         case Transition():
-            yield Excess("to", body.type == "cross" or body.to is not None, third)
+            yield LimitViolation("to", body.type == "cross" or body.to is not None, third)
         case Policy():
             yield from _policy_sizes(body, edition)
-        case Voucher() | RecognisedEpoch():
-            yield Excess("recognises", 1, edition >= Edition.FOURTH)
-        case Offer() | Question():
-            yield Excess("tables", 1, edition >= Edition.FIFTH)
+        case Voucher() | RecognizedEpoch():
+            yield LimitViolation("recognises", 1, edition >= Edition.FOURTH)
+        case Offer() | PooledQuery():
+            yield LimitViolation("tables", 1, edition >= Edition.FIFTH)
         case _:
             return
 
 
-def _policy_sizes(body: Policy, edition: Edition) -> Iterator[Excess]:
+def _policy_sizes(body: Policy, edition: Edition) -> Iterator[LimitViolation]:
     tables = [[column.name for column in rule.columns] for rule in body.assets]
     for names in (*tables, *(purpose.columns for purpose in body.purposes)):
         yield from _column_sizes(names, BOUNDS[edition])
     named = max((len(rule.column_classes) for rule in body.assets), default=0)
-    yield Excess("column_classes", named, COLUMNS_MAX if edition >= Edition.FOURTH else 0)
-    yield Excess("each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH)
-    yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
-    yield Excess("recognises", bool(body.recognises), edition >= Edition.FOURTH)
-    yield Excess("tables", bool(body.tables), edition >= Edition.FIFTH)
+    yield LimitViolation("column_classes", named, COLUMNS_MAX if edition >= Edition.FOURTH else 0)
+    yield LimitViolation(
+        "each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH
+    )
+    yield LimitViolation("sealed", bool(body.sealed), edition >= Edition.FOURTH)
+    yield LimitViolation("recognises", bool(body.recognises), edition >= Edition.FOURTH)
+    yield LimitViolation("tables", bool(body.tables), edition >= Edition.FIFTH)
     has_cutoffs = any(column.cutoffs for terms in body.tables for column in terms.columns)
-    yield Excess("cutoffs", has_cutoffs, edition >= Edition.SIXTH)
-    yield Excess("keep", any(rule.export for rule in body.assets), edition >= Edition.SIXTH)
-    yield Excess("closed", bool(body.closed), edition >= Edition.SIXTH)
-    yield Excess("classes_of_all", bool(body.column_classes), edition >= Edition.SIXTH)
+    yield LimitViolation("cutoffs", has_cutoffs, edition >= Edition.SIXTH)
+    yield LimitViolation("keep", any(rule.export for rule in body.assets), edition >= Edition.SIXTH)
+    yield LimitViolation("closed", bool(body.closed), edition >= Edition.SIXTH)
+    yield LimitViolation("classes_of_all", bool(body.column_classes), edition >= Edition.SIXTH)
 
 
-def _class_sizes(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Iterator[Excess]:
+def _class_sizes(
+    group: PartitionGroup, parents: int, bounds: EditionLimits, third: int
+) -> Iterator[LimitViolation]:
     yield from _column_sizes(group.columns, bounds)
-    yield Excess("parents", len(group.parents), parents)
-    yield Excess("column_notes", len(group.column_notes), COLUMNS_MAX * third)
-    yield Excess("crossings", len(group.crossings), CROSSINGS_MAX * third)
+    yield LimitViolation("parents", len(group.parents), parents)
+    yield LimitViolation("column_notes", len(group.column_notes), COLUMNS_MAX * third)
+    yield LimitViolation("crossings", len(group.crossings), CROSSINGS_MAX * third)
     widest = max((len(item.inputs) for item in group.items), default=0)
-    yield Excess("inputs", max(len(group.inputs), widest), bounds.inputs)
+    yield LimitViolation("inputs", max(len(group.inputs), widest), bounds.inputs)
 
 
-def _column_sizes(names: Sequence[str], bounds: Bounds) -> Iterator[Excess]:
-    yield Excess("columns", len(names), bounds.columns)
-    yield Excess("column_chars", max(map(len, names), default=0), bounds.column_chars)
+def _column_sizes(names: Sequence[str], bounds: EditionLimits) -> Iterator[LimitViolation]:
+    yield LimitViolation("columns", len(names), bounds.columns)
+    yield LimitViolation("column_chars", max(map(len, names), default=0), bounds.column_chars)

@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.limits import MEMBERS_MAX
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.identifiers import sha256
 
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
@@ -20,14 +20,14 @@ Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
 QUOTED_BYTES_MAX: Final = 65_536
 """Encoded evidence. A quote of Intel TDX has 5 kB, and the event log of a boot about 20 kB."""
 
-_Part: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=QUOTED_BYTES_MAX)]
+_EvidenceBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=QUOTED_BYTES_MAX)]
 
 PCRS: Final = (0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15)
 """The registers that the quote of a TPM has to cover. 10 changes with every file that Linux opens, and from 16 on
 software can reset them."""
 
 
-class Quoted(Form, frozen=True):
+class HardwareEvidence(CanonicalStruct, frozen=True):
     """The evidence of a device, as the `blob` of an attestation has it.
 
     Attributes:
@@ -39,17 +39,17 @@ class Quoted(Form, frozen=True):
         secrets: for a TPM, the secrets that it has unwrapped from challenges.
     """
 
-    report: _Part
-    certificates: Annotated[tuple[_Part, ...], msgspec.Meta(max_length=16)] = ()
-    event_log: _Part = b""
-    signature: _Part = b""
-    key: _Part = b""
-    registers: _Part = b""
-    secrets: Annotated[tuple[_Part, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    report: _EvidenceBytes
+    certificates: Annotated[tuple[_EvidenceBytes, ...], msgspec.Meta(max_length=16)] = ()
+    event_log: _EvidenceBytes = b""
+    signature: _EvidenceBytes = b""
+    key: _EvidenceBytes = b""
+    registers: _EvidenceBytes = b""
+    secrets: Annotated[tuple[_EvidenceBytes, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
 def binding_of(
-    intent: bytes, node_key: bytes, context_key: bytes, context: Form, challenges: Sequence[bytes]
+    intent: bytes, node_key: bytes, context_key: bytes, context: CanonicalStruct, challenges: Sequence[bytes]
 ) -> bytes:
     """The digest that ties evidence to one intent, one node, one context and the challenges that it answers."""
     bound = {

@@ -12,28 +12,28 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final, Literal, TypeAlias
 
-Way: TypeAlias = Literal["dry_run", "sampled", "isolated", "staged"]
+ExecutionMode: TypeAlias = Literal["dry_run", "sampled", "isolated", "staged"]
 """`dry_run`: made, verified and taken away; `sampled`: a sample of it is kept apart; `isolated`: all of it is kept
 apart; `staged`: it takes the place of the version before, once it is verified."""
 
-WAYS: Final[tuple[Way, ...]] = ("dry_run", "sampled", "isolated", "staged")
+WAYS: Final[tuple[ExecutionMode, ...]] = ("dry_run", "sampled", "isolated", "staged")
 """The least harmful first."""
 WAYS_MAX: Final = 8
 """Ways that a purpose may name: twice as many as there are now, to allow for ways of later versions."""
 
-_REALMS: Final[Mapping[Way, str]] = MappingProxyType(
+_REALMS: Final[Mapping[ExecutionMode, str]] = MappingProxyType(
     {"dry_run": "preview/dry_run", "sampled": "preview/sampled", "isolated": "preview/isolated"}
 )
 APART: Final = frozenset(_REALMS.values())
 """Realms whose versions are kept apart. A request for an asset gets such a version only if it names the realm."""
 
 
-def realm_of(way: Way) -> str | None:
+def realm_of(way: ExecutionMode) -> str | None:
     """The realm that a way writes to; None for `staged`, which does not change the realm of the work."""
     return _REALMS.get(way)
 
 
-def way_in(realm: str) -> Way:
+def way_in(realm: str) -> ExecutionMode:
     """The way of work in a realm."""
     for way, name in _REALMS.items():
         if name == realm:
@@ -41,7 +41,7 @@ def way_in(realm: str) -> Way:
     return "staged"
 
 
-def least_harmful_first(ways: Iterable[str]) -> tuple[Way, ...]:
+def least_harmful_first(ways: Iterable[str]) -> tuple[ExecutionMode, ...]:
     """Ways in the order of their harm, each once. Unknown ways, such as those of later versions, are left out."""
     named = set(ways)
     return tuple(way for way in WAYS if way in named)

@@ -12,7 +12,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import Salt, sha256
 from comity.protocol.serialization.name_escaping import AssetName
 
@@ -38,7 +38,7 @@ def source_of(asset: str) -> str:
     return "*/**" if source == ["**"] else "/".join(source)
 
 
-class Statement(Form, frozen=True):
+class SqlStatement(CanonicalStruct, frozen=True):
     """The SQL of an agent. An intent has only its digest. The salt keeps members from guessing the values in it."""
 
     salt: Salt

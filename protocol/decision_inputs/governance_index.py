@@ -16,7 +16,7 @@ from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX
 from comity.protocol.serialization.kinds import kinds_with
 from comity.protocol.serialization.verified import AnyRecord, Role
 
-_Numbered: TypeAlias = tuple[str, str, bytes, str, int]
+_SequenceKey: TypeAlias = tuple[str, str, bytes, str, int]
 _RANKS: Final[dict[Role, int]] = {"members": 0, "organization": 0, "ballot": 1, "node": 1, "subject": 2}
 """The order of a member's adverse records about a subject, by the key that signed them. Only the first are read."""
 TAKING_BACK: Final = kinds_with("revokes")
@@ -54,7 +54,7 @@ def _in_turn(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
     return [i for _, _, i in turns[:ADVERSE_PER_SUBJECT_MAX]]
 
 
-def number_key(record: AnyRecord) -> _Numbered | None:
+def number_key(record: AnyRecord) -> _SequenceKey | None:
     """The key that must be unique: kind, author (organization and key), name and number. None without a name."""
     header = record.header
     if not header.name:
@@ -62,7 +62,7 @@ def number_key(record: AnyRecord) -> _Numbered | None:
     return (header.kind, header.member, header.key, header.name, header.number)
 
 
-class State:
+class GovernanceIndex:
     """The governance records that are held, with the indices that judgement needs.
 
     Args:
@@ -78,7 +78,7 @@ class State:
         self._reported: dict[bytes, dict[str, dict[_RankedKey, list[bytes]]]] = {}
         self._taken_back: dict[bytes, dict[_Signer, list[bytes]]] = {}
         self._organizations: dict[bytes, set[_Signer]] = {}
-        self._numbered: dict[_Numbered, set[bytes]] = {}
+        self._numbered: dict[_SequenceKey, set[bytes]] = {}
         self._named: dict[tuple[str, str, str], set[bytes]] = {}
         self._kinds: dict[str, set[bytes]] = {}
         self._sorted_kinds: dict[str, tuple[bytes, ...]] = {}

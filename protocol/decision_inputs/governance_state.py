@@ -12,13 +12,13 @@ from typing import Annotated
 import msgspec
 
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.column_classes import ClassedColumns
+from comity.protocol.decision_inputs.column_classes import ClassifiedColumns
 from comity.protocol.limits import OWNERS_MAX, TERMS_MAX
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import ClassName, Code, MemberId, PartsPerMillion, Realm
 
 
-class GovernanceState(Form, frozen=True):
+class GovernanceState(CanonicalStruct, frozen=True):
     """The facts that a consumer must know about data before it may use the data.
 
     `owners` are the organizations that decide about the use of the data: the writer, and the owners of its inputs
@@ -37,6 +37,6 @@ class GovernanceState(Form, frozen=True):
     data_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     authority_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     restrictions: Annotated[tuple[Obligation, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
-    column_classes: Annotated[tuple[ClassedColumns, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    column_classes: Annotated[tuple[ClassifiedColumns, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     context_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     vouched: bool = False

@@ -12,7 +12,7 @@ from comity.protocol.serialization.encoding import values_in
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.verified import AnyRecord
 
-TicketOfMember: TypeAlias = tuple[str, bytes]
+MemberTicket: TypeAlias = tuple[str, bytes]
 """The member whose intents are under a ticket, and the ticket's id."""
 
 

@@ -21,7 +21,7 @@ OLDER_ROWS: Final = "; older-rows=possible"
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Replaced:
+class MaskedColumn:
     """A column whose values were masked, either in this table or in an upstream table."""
 
     code: str
@@ -50,7 +50,7 @@ class Replaced:
     is_stale: bool = False
     """Whether only the key has changed: writer, purpose and realm are those of the step."""
 
-    def joins(self, other: Replaced) -> bool:
+    def joins(self, other: MaskedColumn) -> bool:
         """Whether equal values have got equal pseudonyms in both."""
         mine, others = set(self.keys), set(other.keys)
         if (self.kind, self.over) != (other.kind, other.over):
@@ -65,10 +65,10 @@ class Replaced:
 
 
 @dataclass(frozen=True, slots=True)
-class Earlier:
+class UpstreamMasking:
     """The masking applied to one output's inputs. Each `lists` contains only the lists that the step also reads."""
 
-    replaced: list[Replaced] = field(default_factory=list[Replaced])
+    replaced: list[MaskedColumn] = field(default_factory=list[MaskedColumn])
     met: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """For an extract: the conditions that its table has met, and that cannot be applied again. Each is a `list_term` or
     a code, with its columns in lower case or `class=NAME`."""
@@ -80,7 +80,7 @@ def list_term(code: str, name: object) -> str:
     return f"{code} {name}"
 
 
-def without_lists(replacements: Iterable[Replaced]) -> list[Replaced]:
+def without_lists(replacements: Iterable[MaskedColumn]) -> list[MaskedColumn]:
     """Replacements as they hold for a table with older rows: nobody knows which lists those have met."""
     return [replace(replacement, lists=()) for replacement in replacements]
 
@@ -99,23 +99,23 @@ def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]
     }
 
 
-def _pseudonyms_by_input(replacements: Iterable[Replaced]) -> list[list[Replaced]]:
-    inputs = defaultdict[str, list[Replaced]](list)
+def _pseudonyms_by_input(replacements: Iterable[MaskedColumn]) -> list[list[MaskedColumn]]:
+    inputs = defaultdict[str, list[MaskedColumn]](list)
     for replacement in replacements:
         if replacement.code == PSEUDONYM:
             inputs[replacement.via].append(replacement)
     return list(inputs.values())
 
 
-def pseudonyms_in(replacements: Iterable[Replaced], column: str) -> list[Replaced]:
+def pseudonyms_in(replacements: Iterable[MaskedColumn], column: str) -> list[MaskedColumn]:
     """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
-    pseudonyms: list[Replaced] = []
+    pseudonyms: list[MaskedColumn] = []
     for of_input in _pseudonyms_by_input(replacements):
         pseudonyms += [entry for entry in of_input if entry.column == column.casefold()] or of_input
     return pseudonyms
 
 
-def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
+def after(replacements: Collection[MaskedColumn], new: MaskedColumn) -> set[MaskedColumn]:
     """The replacements in a table after one more. A mask ends pseudonyms, and another key is stacked on theirs."""
     before = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
     if new.code != PSEUDONYM or not before:
@@ -132,7 +132,7 @@ def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
     return {*(set(replacements) - before), *again}
 
 
-def _unjoined(replacements: Collection[Replaced]) -> Iterator[tuple[Replaced, Replaced, bool]]:
+def _unjoined(replacements: Collection[MaskedColumn]) -> Iterator[tuple[MaskedColumn, MaskedColumn, bool]]:
     """Pairs of pseudonyms that do not join, and whether they were meant to."""
     inputs = _pseudonyms_by_input(sorted(set(without_lists(replacements))))
     for of_input in inputs:
@@ -148,13 +148,13 @@ def _unjoined(replacements: Collection[Replaced]) -> Iterator[tuple[Replaced, Re
                     yield one, other, bool(alike) and _should_join(one, other)
 
 
-def _should_join(one: Replaced, other: Replaced) -> bool:
+def _should_join(one: MaskedColumn, other: MaskedColumn) -> bool:
     """Whether two columns should have one key. Two owners may each have their own, and their tables can be pooled."""
     is_shared = one.kind == other.kind == SHARED and one.purpose == other.purpose
     return bool(one.column and other.column) and (one.writer == other.writer or is_shared)
 
 
-def keys_compared(replacements: Collection[Replaced], *, is_step: bool = False) -> tuple[str, str]:
+def keys_compared(replacements: Collection[MaskedColumn], *, is_step: bool = False) -> tuple[str, str]:
     """Why some tables must not be read together, and else a warning. Both are empty if their pseudonyms join.
 
     Args:
@@ -176,7 +176,7 @@ def keys_compared(replacements: Collection[Replaced], *, is_step: bool = False) 
     return "", warning
 
 
-def cure(one: Replaced, other: Replaced) -> str:
+def cure(one: MaskedColumn, other: MaskedColumn) -> str:
     """Say how two columns get pseudonyms of one key."""
     if one.writer != other.writer and (one.kind, other.kind) != (SHARED, SHARED):
         assets = " and ".join(side.remade() for side in (one, other) if side.kind != SHARED)

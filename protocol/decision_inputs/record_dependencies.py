@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.contradictions import records_in_proof
-from comity.protocol.bodies.execution import Actuation, Ask, Intent, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, VoteRequest
 from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.serialization.body_decoding import DecodedRecord, R
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 
 
 def lineage_of(
@@ -32,7 +32,7 @@ def lineage_of(
 
     for actuation_id in sorted(actuations):
         actuation = look(actuation_id)
-        if actuation is None or not isinstance(actuation.body, Actuation):
+        if actuation is None or not isinstance(actuation.body, MaterializationRecord):
             continue
         look(actuation.body.start)
         intent = look(actuation.body.intent)
@@ -51,7 +51,7 @@ def lineage_of(
 
 
 def relied_on(
-    ask: Ask, intent: DecodedRecord[Form] | None, find: Callable[[bytes], R | None]
+    ask: VoteRequest, intent: DecodedRecord[CanonicalStruct] | None, find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """The records that an ask relies on, by id, and the ids of those that are missing. Lineage needs its `intent`."""
     named = {i: find(i) for i in ask.relied}
@@ -69,7 +69,7 @@ def relied_on(
     return held, tuple(sorted(missing))
 
 
-def dependencies(record: DecodedRecord[Form]) -> tuple[bytes, ...]:
+def dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[bytes, ...]:
     """The ids of the records without which this one cannot be checked, sorted.
 
     An intent does not depend on its inputs, because the ask names the records that it relies on. An ask also depends on
@@ -85,13 +85,13 @@ def dependencies(record: DecodedRecord[Form]) -> tuple[bytes, ...]:
     for name in record.record.kind.depends_on:
         value: bytes | tuple[bytes, ...] | None = getattr(body, name)
         wanted.update(value if isinstance(value, tuple) else () if value is None else (value,))
-    if isinstance(body, Misbehaviour):
+    if isinstance(body, MisbehaviorProof):
         authorities = (signed.header.authority for signed in records_in_proof(body))
         wanted.update(authority for authority in authorities if authority is not None)
     return tuple(sorted(wanted - {record.id}))
 
 
-def credentials_of(records: Iterable[DecodedRecord[Form]]) -> tuple[bytes, ...]:
+def credentials_of(records: Iterable[DecodedRecord[CanonicalStruct]]) -> tuple[bytes, ...]:
     """The credentials of the intents among records. The inputs that an ask relies on were made under them."""
     return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
 
@@ -107,7 +107,7 @@ def closure(targets: Iterable[bytes], find: Callable[[bytes], R | None]) -> Iter
         if record is None:
             continue
         named = dependencies(record)
-        if isinstance(record.body, Ask):
+        if isinstance(record.body, VoteRequest):
             relied, lacking = relied_on(record.body, find(record.body.intent), find)
             named += (*relied, *lacking, *credentials_of(relied.values()))
         for dependency in named:

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 
-class Brief(msgspec.Struct, frozen=True, gc=False):
+class UnreadRecordSummary(msgspec.Struct, frozen=True, gc=False):
     """The fields of a header under which a record is found."""
 
     kind: str
@@ -23,7 +23,9 @@ class Brief(msgspec.Struct, frozen=True, gc=False):
     subject: tuple[bytes, ...] = ()
 
 
-read_brief: Final[Callable[[bytes], Brief]] = msgspec.msgpack.Decoder(Brief).decode
+read_brief: Final[Callable[[bytes], UnreadRecordSummary]] = msgspec.msgpack.Decoder(
+    UnreadRecordSummary
+).decode
 """Reads a header that this node has verified before. It checks no more than the types of these fields."""
 
 
@@ -31,12 +33,12 @@ class UnreadRecords:
     """The records that `State` has to read before it answers a query that concerns them."""
 
     def __init__(self) -> None:
-        self._by_id: dict[bytes, Brief] = {}
+        self._by_id: dict[bytes, UnreadRecordSummary] = {}
         self._about: dict[bytes, list[bytes]] = {}
         self._named: dict[tuple[str, str, str], list[bytes]] = {}
         self._kinds: Counter[str] = Counter()
 
-    def add(self, record_id: bytes, brief: Brief) -> None:
+    def add(self, record_id: bytes, brief: UnreadRecordSummary) -> None:
         self._by_id[record_id] = brief
         self._kinds[brief.kind] += 1
         for subject in brief.subject:

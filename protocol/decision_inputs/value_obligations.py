@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.protocol.bodies.outcome import Obligation, Parameter
-from comity.protocol.decision_inputs.column_classes import ClassedColumns, exempt_among, names_without
+from comity.protocol.decision_inputs.column_classes import ClassifiedColumns, exempt_among, names_without
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.name_escaping import column_as_written, column_in_term
@@ -46,7 +46,7 @@ Parameters = Mapping[str, Parameter]
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ColumnObligation:
     """One obligation, for one column.
 
     Attributes:
@@ -124,7 +124,7 @@ def period_of(code: str, parameters: Parameters) -> int | None:
     return days if code in LISTS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
 
 
-def with_class_keys(obligation: Obligation, classed: Iterable[ClassedColumns], asset: str) -> Obligation:
+def with_class_keys(obligation: Obligation, classed: Iterable[ClassifiedColumns], asset: str) -> Obligation:
     """An obligation for a class with `CLASS_KEYS`, if the state of its claim has the key of each such column."""
     entries = [entry for entry in classed if entry.column_class == obligation.parameters.get("class")]
     if obligation.code not in VALUE_OBLIGATIONS or not entries:
@@ -163,7 +163,9 @@ def for_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict
     yield from ({**others, "columns": names[1:]} for names in lists if names)
 
 
-def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] = ()) -> list[Change]:
+def changes_of(
+    terms: Iterable[tuple[str, Parameters]], names: Collection[str] = ()
+) -> list[ColumnObligation]:
     """The conditions among some obligations, and then one replacement for each column. Letter case does not count.
 
     Args:
@@ -172,8 +174,8 @@ def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] =
     Raises:
         DecodeError: one has other parameters or a class without keys, or two replacements exclude each other.
     """
-    conditions: dict[Change, None] = {}
-    replacements: dict[str, list[Change]] = {}
+    conditions: dict[ColumnObligation, None] = {}
+    replacements: dict[str, list[ColumnObligation]] = {}
     for code, parameters in (term for term in terms if term[0] in VALUE_OBLIGATIONS):
         how, amount = manner_of(code, parameters)
         if "class" in parameters and CLASS_KEYS not in parameters:
@@ -183,7 +185,9 @@ def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] =
                 " class to at least one. If the coalition uses a protocol edition older than the third,"
                 " also run `comity coalition upgrade`"
             )
-        for change in (Change(code, column, how, amount) for column in columns_of(parameters, names)):
+        for change in (
+            ColumnObligation(code, column, how, amount) for column in columns_of(parameters, names)
+        ):
             if code in CONDITIONS:
                 conditions[change] = None
             else:
@@ -191,7 +195,7 @@ def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] =
     return [*conditions, *map(_strictest, replacements.values())]
 
 
-def _strictest(changes: list[Change]) -> Change:
+def _strictest(changes: list[ColumnObligation]) -> ColumnObligation:
     """The one replacement that meets all rules for a column: `fixed` before `pseudonym` before `coarser`.
 
     Different fixed values empty the column. Coarser values take the year, the shortest prefix, or the least common
@@ -202,7 +206,7 @@ def _strictest(changes: list[Change]) -> Change:
     if all((change.how, change.amount) == (first.how, first.amount) for change in others):
         return first
     if code == FIXED:
-        return Change(FIXED, first.column)
+        return ColumnObligation(FIXED, first.column)
     if code == PSEUDONYM or any(change.how != first.how for change in others):
         raise DecodeError(f"two rules require incompatible {code} settings for the column {first.column!r}")
     if first.how == "to":

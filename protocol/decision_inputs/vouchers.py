@@ -16,7 +16,7 @@ import msgspec
 
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import EPOCHS_MAX, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.identifiers import (
     AssetId,
     AssetPattern,
@@ -34,12 +34,12 @@ VOUCHED: Final = "vouched"
 VOUCHER: Final = "voucher"
 """The need of a rule that reads `input_vouched`."""
 
-_Small: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32_768)]
+_EmbeddedRecord: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32_768)]
 """An observation, a node certificate or a commit as it travels, with keys of the largest suite foreseen."""
 _STAND_IN: Final = re.compile(r"(?:[a-z0-9-]+\.)?([0-9a-f]{16})\.invalid")
 
 
-class Destination(Form, frozen=True, order=True):
+class Destination(CanonicalStruct, frozen=True, order=True):
     """Outputs of another coalition that data may flow into. An empty purpose stands for every purpose."""
 
     to: Digest
@@ -47,7 +47,7 @@ class Destination(Form, frozen=True, order=True):
     purpose: ShortText = ""
 
 
-class ToVouch(Form, frozen=True):
+class VoucherCandidate(CanonicalStruct, frozen=True):
     """A crossing as the recognised coalition sees it: its versions, their state, and the output above."""
 
     versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHED_MAX)]
@@ -59,7 +59,7 @@ class ToVouch(Form, frozen=True):
         return entry_of(origin_of(to, self.versions), self.state, self.asset, self.purpose)
 
 
-class VoucherStatement(Form, frozen=True):
+class VoucherStatement(CanonicalStruct, frozen=True):
     """The statement that a quorum of `coalition` signs under its `epoch`, for `carrier` in the coalition `to`.
 
     It says of the versions behind each entry: they are sound lineage with the state of the entry. Their owners agree to
@@ -79,14 +79,14 @@ class VoucherStatement(Form, frozen=True):
         return sha256(encode({"domain": "comity voucher v1", "statement": self}))
 
 
-class Word(Form, frozen=True):
+class VoucherSignature(CanonicalStruct, frozen=True):
     """One member's signature of a statement: an observation of its node, and the certificate of that node."""
 
-    observation: _Small
-    certificate: _Small
+    observation: _EmbeddedRecord
+    certificate: _EmbeddedRecord
 
 
-class Voucher(Form, frozen=True):
+class Voucher(CanonicalStruct, frozen=True):
     """A statement with the words of a quorum.
 
     `epochs` are the records of kind `recognised_epoch` that bring the chain from the genesis to the statement's epoch.
@@ -94,7 +94,7 @@ class Voucher(Form, frozen=True):
 
     salt: Salt
     statement: VoucherStatement
-    words: Annotated[tuple[Word, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
+    words: Annotated[tuple[VoucherSignature, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     epochs: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=EPOCHS_MAX)]
     critical: tuple[ShortText, ...] = ()
 
@@ -103,12 +103,12 @@ class Voucher(Form, frozen=True):
         return self.statement.not_after
 
 
-class RecognisedEpoch(Form, frozen=True):
+class RecognizedEpoch(CanonicalStruct, frozen=True):
     """An epoch of another coalition, and the commits that chose it. The header's subject is the epoch before it."""
 
     salt: Salt
     epoch: Annotated[bytes, msgspec.Meta(max_length=524_288)]
-    commits: Annotated[tuple[_Small, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    commits: Annotated[tuple[_EmbeddedRecord, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
 
 

@@ -24,14 +24,14 @@ from comity.protocol.limits import (
     EPOCHS_MAX,
     RECORD_BYTES_MAX,
 )
-from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.identifiers import Digest
 
 _RecordBytes = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
 
 
-class BundleForm(Form, frozen=True, forbid_unknown_fields=True):
+class SerializedBundle(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
     """The bundle as it is written. An unknown field would be a byte that nothing authenticates."""
 
     v: Literal[1]
@@ -52,7 +52,7 @@ class Bundle:
 
     def encoded(self) -> bytes:
         return encode(
-            BundleForm(
+            SerializedBundle(
                 v=1,
                 coalition=self.coalition,
                 targets=self.targets,
@@ -64,7 +64,7 @@ class Bundle:
 
 def decode_bundle(data: bytes) -> Bundle:
     """Raises: DecodeError: malformed, not canonical, over a limit, or records or targets out of order."""
-    form = decode(data, BundleForm, BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX)
+    form = decode(data, SerializedBundle, BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX)
     epochs = tuple(_record(item, "epoch", index) for index, item in enumerate(form.epochs))
     records = tuple(_record(item, "record", index) for index, item in enumerate(form.records))
     ids = [record.id for record in records]

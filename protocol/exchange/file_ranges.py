@@ -14,14 +14,14 @@ import msgspec
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import ProblemFrame, RecordBytes
 from comity.protocol.limits import ASK_RECORDS_MAX, FILE_RANGE_BYTES, KEYS_MAX
-from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 from comity.protocol.serialization.identifiers import Digest, Natural
 
 _LENGTH_BYTES: Final = 4
 _FORM_BYTES_MAX: Final = 16 * KEYS_MAX
 
 
-class AskFiles(Form, frozen=True):
+class FileRangeRequest(CanonicalStruct, frozen=True):
     """Please send the files of these versions of yours, one after the other. This permit names them as inputs.
 
     Attributes:
@@ -35,7 +35,7 @@ class AskFiles(Form, frozen=True):
     records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
 
 
-class FileRange(Form, frozen=True):
+class FileRangeHeader(CanonicalStruct, frozen=True):
     """The whole sizes of the files that an answer has bytes of, or why it has none.
 
     It has `FILE_RANGE_BYTES` of the first file, or else the rest of that file and the whole of the others.
@@ -54,14 +54,14 @@ class FileRange(Form, frozen=True):
         return min(FILE_RANGE_BYTES, sum(self.sizes) - offset) if self.sizes else 0
 
 
-def split_answer(answer: bytes, offset: int) -> tuple[FileRange, memoryview]:
+def split_answer(answer: bytes, offset: int) -> tuple[FileRangeHeader, memoryview]:
     """The form and the bytes of the answer to a request with this offset.
 
     Raises:
         DecodeError: the answer is malformed, or has more or fewer bytes than its form says.
     """
     end = _LENGTH_BYTES + int.from_bytes(answer[:_LENGTH_BYTES])
-    form = decode(answer[_LENGTH_BYTES:end], FileRange, _FORM_BYTES_MAX)
+    form = decode(answer[_LENGTH_BYTES:end], FileRangeHeader, _FORM_BYTES_MAX)
     data = memoryview(answer)[end:]
     if bool(form.sizes) == (form.problem is not None):
         raise DecodeError("a response must contain either files or an error")

@@ -12,8 +12,8 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from comity.protocol.decision_inputs.extracts import Statement
-from comity.protocol.decision_inputs.vouchers import ToVouch, VoucherStatement
+from comity.protocol.decision_inputs.extracts import SqlStatement
+from comity.protocol.decision_inputs.vouchers import VoucherCandidate, VoucherStatement
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.limits import (
@@ -34,8 +34,8 @@ from comity.protocol.limits import (
     VOTED_MAX,
     VOUCHED_MAX,
 )
-from comity.protocol.pooling.files import FiguresFile
-from comity.protocol.serialization.encoding import Form, decode_value, encode
+from comity.protocol.pooling.files import AggregatesFile
+from comity.protocol.serialization.encoding import CanonicalStruct, decode_value, encode
 from comity.protocol.serialization.identifiers import (
     AssetId,
     Code,
@@ -55,23 +55,23 @@ _Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=64)]
 Detail: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 """Text for a log. It may quote unreadable input, so it may hold any characters."""
 Incarnation: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32)]
-AnswerState: TypeAlias = Literal["answered", "working", "waits", "declined"]
+SiteResponseState: TypeAlias = Literal["answered", "working", "waits", "declined"]
 
 
-class AskFrame(Form, frozen=True, tag="ask", tag_field="frame"):
+class VoteRequestFrame(CanonicalStruct, frozen=True, tag="ask", tag_field="frame"):
     """Please vote on this ask. `records` are those that the ask names and that other nodes may lack."""
 
     ask: RecordBytes
     records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
 
 
-class VoteFrame(Form, frozen=True, tag="vote", tag_field="frame"):
+class VoteFrame(CanonicalStruct, frozen=True, tag="vote", tag_field="frame"):
     """The answer to an ask: this organization's vote."""
 
     vote: RecordBytes
 
 
-class DeclineFrame(Form, frozen=True, tag="decline", tag_field="frame"):
+class DeclineFrame(CanonicalStruct, frozen=True, tag="decline", tag_field="frame"):
     """The answer to an ask: no vote, and why."""
 
     code: Code
@@ -79,13 +79,13 @@ class DeclineFrame(Form, frozen=True, tag="decline", tag_field="frame"):
     missing: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=LACKED_IDS_MAX)] = ()
 
 
-class FetchFrame(Form, frozen=True, tag="fetch", tag_field="frame"):
+class FetchFrame(CanonicalStruct, frozen=True, tag="fetch", tag_field="frame"):
     """Please send those of the records with these ids that you hold."""
 
     ids: _Ids
 
 
-class Lost(Form, frozen=True):
+class HistoryCursor(CanonicalStruct, frozen=True):
     """Records that a node asks for: those that its organization has written since a time, the newest first.
 
     Attributes:
@@ -98,7 +98,7 @@ class Lost(Form, frozen=True):
     before: Digest | None = None
 
 
-class FeedFrame(Form, frozen=True, tag="feed", tag_field="frame"):
+class FeedFrame(CanonicalStruct, frozen=True, tag="feed", tag_field="frame"):
     """Please send the governance records that arrived at your node after this position of this store.
 
     Attributes:
@@ -108,11 +108,11 @@ class FeedFrame(Form, frozen=True, tag="feed", tag_field="frame"):
 
     after: Natural = 0
     incarnation: Incarnation = b""
-    lost: Lost | None = None
+    lost: HistoryCursor | None = None
     version: ShortText = ""
 
 
-class PageFrame(Form, frozen=True, tag="page", tag_field="frame"):
+class PageFrame(CanonicalStruct, frozen=True, tag="page", tag_field="frame"):
     """One page of a node's governance records, in the order in which they arrived there.
 
     `epochs` are the epochs among them, each after the commits that chose it. The last page also has the drafts of the
@@ -128,7 +128,7 @@ class PageFrame(Form, frozen=True, tag="page", tag_field="frame"):
     more: bool = False
 
 
-class HeadFrame(Form, frozen=True, tag="head", tag_field="frame"):
+class HeadFrame(CanonicalStruct, frozen=True, tag="head", tag_field="frame"):
     """Please send the newest promoted actuation of this asset with its certificate."""
 
     asset: AssetId
@@ -137,51 +137,51 @@ class HeadFrame(Form, frozen=True, tag="head", tag_field="frame"):
     """A preview whose own version is wanted, too. None asks for the version of production only."""
 
 
-class OfferFrame(Form, frozen=True, tag="offer", tag_field="frame"):
+class OfferFrame(CanonicalStruct, frozen=True, tag="offer", tag_field="frame"):
     """Here are records that concern you: adverse ones, approvals of your intents."""
 
     records: _Records
 
 
-class RecordsFrame(Form, frozen=True, tag="records", tag_field="frame"):
+class RecordsFrame(CanonicalStruct, frozen=True, tag="records", tag_field="frame"):
     """The answer to fetch, head, offer, ask_challenge and ask_voucher. The answer to an offer has no records."""
 
     records: _Records = ()
 
 
-class AskStatementFrame(Form, frozen=True, tag="ask_statement", tag_field="frame"):
+class StatementRequestFrame(CanonicalStruct, frozen=True, tag="ask_statement", tag_field="frame"):
     """Please send the SQL behind this intent of yours, for a person who is asked to approve it."""
 
     intent: Digest
 
 
-class StatementFrame(Form, frozen=True, tag="statement", tag_field="frame"):
+class StatementFrame(CanonicalStruct, frozen=True, tag="statement", tag_field="frame"):
     """The SQL behind an intent. It counts if its digest is that of the intent's code."""
 
-    statement: Statement
+    statement: SqlStatement
 
 
-class AskVotesFrame(Form, frozen=True, tag="ask_votes", tag_field="frame"):
+class VoteHistoryRequestFrame(CanonicalStruct, frozen=True, tag="ask_votes", tag_field="frame"):
     """Please name the intents on which your organization has voted in a time, the newest vote first."""
 
-    votes: Lost
+    votes: HistoryCursor
 
 
-class VotesFrame(Form, frozen=True, tag="votes", tag_field="frame"):
+class VoteHistoryFrame(CanonicalStruct, frozen=True, tag="votes", tag_field="frame"):
     """The intent of each vote. `more` is the request for the votes before these, if there may be some."""
 
     intents: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=VOTED_MAX)] = ()
-    more: Lost | None = None
+    more: HistoryCursor | None = None
 
 
-class AskChallengeFrame(Form, frozen=True, tag="ask_challenge", tag_field="frame"):
+class ChallengeRequestFrame(CanonicalStruct, frozen=True, tag="ask_challenge", tag_field="frame"):
     """Please send a new challenge. With an endorsement certificate and an attestation key, it is for that TPM."""
 
     certificate: Annotated[bytes, msgspec.Meta(max_length=8_192)] = b""
     key: Annotated[bytes, msgspec.Meta(max_length=1_024)] = b""
 
 
-class CosignFrame(Form, frozen=True, tag="cosign", tag_field="frame"):
+class CosignFrame(CanonicalStruct, frozen=True, tag="cosign", tag_field="frame"):
     """Please cosign this checkpoint of my log, and send the newest ones that you hold of my logs.
 
     Attributes:
@@ -195,14 +195,14 @@ class CosignFrame(Form, frozen=True, tag="cosign", tag_field="frame"):
     seen: _Notes = ()
 
 
-class CosignedFrame(Form, frozen=True, tag="cosigned", tag_field="frame"):
+class CosignatureFrame(CanonicalStruct, frozen=True, tag="cosigned", tag_field="frame"):
     """The cosignature as a line of a note, if the witness gives one, and its newest note of each log of the node."""
 
     line: _Text = b""
     held: _Notes = ()
 
 
-class AskKeysFrame(Form, frozen=True, tag="ask_keys", tag_field="frame"):
+class KeysRequestFrame(CanonicalStruct, frozen=True, tag="ask_keys", tag_field="frame"):
     """Please wrap the keys of these versions of yours for `recipient`. This permit names them as inputs.
 
     Attributes:
@@ -221,24 +221,24 @@ class AskKeysFrame(Form, frozen=True, tag="ask_keys", tag_field="frame"):
     same_bytes: bool = False
 
 
-class KeysFrame(Form, frozen=True, tag="keys", tag_field="frame"):
+class KeysFrame(CanonicalStruct, frozen=True, tag="keys", tag_field="frame"):
     """The keys, which only the holder of the recipient's private key can unwrap."""
 
     wrapped: Annotated[bytes, msgspec.Meta(max_length=FRAME_BYTES_MAX)]
 
 
-class AskVoucherFrame(Form, frozen=True, tag="ask_voucher", tag_field="frame"):
+class VoucherRequestFrame(CanonicalStruct, frozen=True, tag="ask_voucher", tag_field="frame"):
     """Please sign this statement. `crossings` are behind its entries, in their order.
 
     `records` are those that the other node may lack for its checks.
     """
 
     statement: VoucherStatement
-    crossings: Annotated[tuple[ToVouch, ...], msgspec.Meta(max_length=VOUCHED_MAX)]
+    crossings: Annotated[tuple[VoucherCandidate, ...], msgspec.Meta(max_length=VOUCHED_MAX)]
     records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
 
 
-class AskAnswerFrame(Form, frozen=True, tag="ask_answer", tag_field="frame"):
+class SiteQueryFrame(CanonicalStruct, frozen=True, tag="ask_answer", tag_field="frame"):
     """Please send your answer to this question of mine. `records` are the question and its credentials.
 
     Attributes:
@@ -252,16 +252,16 @@ class AskAnswerFrame(Form, frozen=True, tag="ask_answer", tag_field="frame"):
     again: bool = False
 
 
-class AnswerFrame(Form, frozen=True, tag="answer", tag_field="frame"):
+class SiteResponseFrame(CanonicalStruct, frozen=True, tag="answer", tag_field="frame"):
     """A site's answer with its records, or else its state. A `reason` names no rule and no value of the site."""
 
-    state: AnswerState
+    state: SiteResponseState
     reason: Detail = ""
     sidecar: Annotated[bytes, msgspec.Meta(max_length=FRAME_BYTES_MAX)] = b""
-    file: FiguresFile | None = None
+    file: AggregatesFile | None = None
 
 
-class SharedSlot(Form, frozen=True):
+class SharedPartition(CanonicalStruct, frozen=True):
     """A partition of a shared asset. A node that lacks `record` asks for its head. Without one, there is no version."""
 
     asset: AssetId
@@ -269,7 +269,7 @@ class SharedSlot(Form, frozen=True):
     record: Digest | None = None
 
 
-class ShareTerms(Form, frozen=True):
+class ShareTerms(CanonicalStruct, frozen=True):
     """What a writer tells one member about an asset that it shares or has shared.
 
     Attributes:
@@ -284,80 +284,80 @@ class ShareTerms(Form, frozen=True):
     partitioning: Partitioning | None = None
 
 
-class AskSharesFrame(Form, frozen=True, tag="ask_shares", tag_field="frame"):
+class SharesRequestFrame(CanonicalStruct, frozen=True, tag="ask_shares", tag_field="frame"):
     """Please list the partitions that you share with my organization, after this one.
 
     With `wants_terms`, list the terms of each asset instead, unless they still have this `revision`.
     """
 
-    after: SharedSlot | None = None
+    after: SharedPartition | None = None
     wants_terms: bool = False
     revision: Digest | None = None
 
 
-class SharesFrame(Form, frozen=True, tag="shares", tag_field="frame"):
+class SharesFrame(CanonicalStruct, frozen=True, tag="shares", tag_field="frame"):
     """One page of shared partitions or of terms, in ascending order. A full page of `slots` may have a next one."""
 
-    slots: Annotated[tuple[SharedSlot, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()
+    slots: Annotated[tuple[SharedPartition, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()
     terms: Annotated[tuple[ShareTerms, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()
     revision: Digest | None = None
     has_more: bool = False
 
 
-class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
+class ProblemFrame(CanonicalStruct, frozen=True, tag="problem", tag_field="frame"):
     """The request could not be answered."""
 
     code: Code
     detail: Detail = ""
 
 
-Request: TypeAlias = (
-    AskFrame
+PeerRequest: TypeAlias = (
+    VoteRequestFrame
     | FetchFrame
     | FeedFrame
     | HeadFrame
     | OfferFrame
-    | AskStatementFrame
-    | AskVotesFrame
-    | AskChallengeFrame
+    | StatementRequestFrame
+    | VoteHistoryRequestFrame
+    | ChallengeRequestFrame
     | CosignFrame
-    | AskKeysFrame
-    | AskVoucherFrame
-    | AskAnswerFrame
-    | AskSharesFrame
+    | KeysRequestFrame
+    | VoucherRequestFrame
+    | SiteQueryFrame
+    | SharesRequestFrame
 )
-Answer: TypeAlias = (
+PeerResponse: TypeAlias = (
     VoteFrame
     | DeclineFrame
     | PageFrame
     | RecordsFrame
     | StatementFrame
-    | VotesFrame
-    | CosignedFrame
+    | VoteHistoryFrame
+    | CosignatureFrame
     | KeysFrame
-    | AnswerFrame
+    | SiteResponseFrame
     | SharesFrame
     | ProblemFrame
 )
-Frame: TypeAlias = Request | Answer
+Frame: TypeAlias = PeerRequest | PeerResponse
 
 
 def encode_frame(frame: Frame) -> bytes:
     return encode(frame)
 
 
-def decode_request(data: bytes) -> Request:
+def decode_request(data: bytes) -> PeerRequest:
     """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not a request."""
     frame = _decode(data)
-    if isinstance(frame, Request):
+    if isinstance(frame, PeerRequest):
         return frame
     raise DecodeError("the peer's message is not a request")
 
 
-def decode_answer(data: bytes) -> Answer:
+def decode_answer(data: bytes) -> PeerResponse:
     """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not an answer."""
     frame = _decode(data)
-    if isinstance(frame, Answer):
+    if isinstance(frame, PeerResponse):
         return frame
     raise DecodeError("the peer's message is not a response")
 

@@ -13,11 +13,11 @@ import msgspec
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
-from comity.protocol.serialization.encoding import Form, decode_value, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode_value, encode
 from comity.protocol.serialization.identifiers import AssetId, Digest, Natural, ShortText
 
 
-class SlotHead(Form, frozen=True):
+class PartitionHead(CanonicalStruct, frozen=True):
     """The newest promoted actuation of one asset and partition of the author."""
 
     asset: AssetId
@@ -26,7 +26,7 @@ class SlotHead(Form, frozen=True):
     partition: ShortText = ""
 
 
-class Notice(Form, frozen=True, tag="heads", tag_field="notice"):
+class GossipNotice(CanonicalStruct, frozen=True, tag="heads", tag_field="notice"):
     """The records that the author's organization has published since the previous notice.
 
     Attributes:
@@ -37,17 +37,17 @@ class Notice(Form, frozen=True, tag="heads", tag_field="notice"):
 
     coalition: Digest
     records: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=NOTICE_RECORDS_MAX)] = ()
-    heads: Annotated[tuple[SlotHead, ...], msgspec.Meta(max_length=NOTICE_HEADS_MAX)] = ()
+    heads: Annotated[tuple[PartitionHead, ...], msgspec.Meta(max_length=NOTICE_HEADS_MAX)] = ()
 
 
-def encode_notice(notice: Notice) -> bytes:
+def encode_notice(notice: GossipNotice) -> bytes:
     return encode(notice)
 
 
-def decode_notice(data: bytes) -> Notice:
+def decode_notice(data: bytes) -> GossipNotice:
     """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not a notice."""
     value = decode_value(data, NOTICE_BYTES_MAX)
     try:
-        return msgspec.convert(value, Notice, strict=True, builtin_types=(bytes,))
+        return msgspec.convert(value, GossipNotice, strict=True, builtin_types=(bytes,))
     except (msgspec.ValidationError, ValueError, TypeError) as exc:
         raise DecodeError(f"the peer's message is not a valid gossip notice: {exc}") from exc

@@ -11,14 +11,14 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import Int, ShortText
 
 KEY_SEPARATOR: Final = "|"
 """Joins the keys of the dimensions in a multi-dimensional partition key."""
 
 
-class TimeWindows(Form, frozen=True):
+class TimeWindows(CanonicalStruct, frozen=True):
     """Consecutive time windows, each starting at a tick of a cron schedule. Times are in Unix seconds."""
 
     cron: ShortText
@@ -31,7 +31,7 @@ class TimeWindows(Form, frozen=True):
     excluded_times: tuple[Int, ...] = ()
 
 
-class PartitionDimension(Form, frozen=True):
+class PartitionDimension(CanonicalStruct, frozen=True):
     """One dimension of a partitioning: either time windows or an ordered list of keys."""
 
     name: ShortText = ""
@@ -40,7 +40,7 @@ class PartitionDimension(Form, frozen=True):
     is_dynamic: bool = False
 
 
-class Partitioning(Form, frozen=True):
+class Partitioning(CanonicalStruct, frozen=True):
     """The dimensions of an asset's partitions, sorted by name. An unpartitioned asset has none."""
 
     dimensions: Annotated[tuple[PartitionDimension, ...], msgspec.Meta(max_length=2)]

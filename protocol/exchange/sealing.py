@@ -17,7 +17,7 @@ import msgspec
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import SEAL_BYTES
-from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 from comity.protocol.serialization.identifiers import AssetId, ShortText, sha256
 
 MAGIC: Final = b"comity sealed 1\n"
@@ -31,7 +31,7 @@ _LENGTH: Final = struct.Struct(">H")
 _BEFORE: Final = len(MAGIC) + _LENGTH.size
 
 
-class Heading(Form, frozen=True):
+class SealedFileHeader(CanonicalStruct, frozen=True):
     """The version in a sealed file. `seal` is the id of a secret, and a salt. The asset's id begins with its writer."""
 
     asset: AssetId
@@ -52,14 +52,14 @@ class Heading(Form, frozen=True):
         return hmac.digest(secret, self.written(), "sha256")
 
 
-def heading_in(first: bytes) -> Heading:
+def heading_in(first: bytes) -> SealedFileHeader:
     """The heading in the first bytes of a sealed file.
 
     Raises:
         DecodeError: they do not begin with a heading as `Heading.written` makes it.
     """
     length = int.from_bytes(first[len(MAGIC) : _BEFORE])
-    heading = decode(first[_BEFORE : _BEFORE + length], Heading, HEADING_BYTES_MAX)
+    heading = decode(first[_BEFORE : _BEFORE + length], SealedFileHeader, HEADING_BYTES_MAX)
     if not first.startswith(heading.written()):
         raise DecodeError("invalid sealed file header")
     return heading

@@ -9,14 +9,14 @@ import msgspec
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import RecordBytes
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
-from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 from comity.protocol.serialization.identifiers import Digest
 
 SIDECAR_BYTES_MAX: Final = 1_048_576
 """A sidecar holds one certificate: some ten records of a few kilobytes."""
 
 
-class Sidecar(Form, frozen=True):
+class Sidecar(CanonicalStruct, frozen=True):
     """The actuation that vouches for the bytes, and its certificate. `salt` is that of bytes in clear."""
 
     actuation: Digest

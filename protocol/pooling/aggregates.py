@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ComityError
-from comity.protocol.pooling.terms import ColumnType, LeastGroup
+from comity.protocol.pooling.terms import ColumnType, MinGroupSize
 
 GROUPS_MAX: Final = 10_000
 ANSWER_BYTES_MAX: Final = 1_048_576
@@ -17,10 +17,12 @@ PADDED_SIZE: Final = ANSWER_BYTES_MAX
 Number: TypeAlias = Annotated[
     str, msgspec.Meta(pattern=r"^-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,3})?\Z")
 ]
-Whole: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,17}\Z")]
+WholeNumber: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,17}\Z")]
 PARTS_MAX: Final = 402
 """Parts of one plan: a description of 200 columns, overall and by one key."""
-Cause: TypeAlias = Literal["", "threshold", "values", "remainder", "earlier", "memory", "full", "rounded"]
+InexactCause: TypeAlias = Literal[
+    "", "threshold", "values", "remainder", "earlier", "memory", "full", "rounded"
+]
 """Why a figure is not exact.
 
 | cause | meaning |
@@ -33,7 +35,7 @@ Cause: TypeAlias = Literal["", "threshold", "values", "remainder", "earlier", "m
 | `full` | the memory, or this answer, has its most figures of this kind |
 | `rounded` | the counts of bins are always rounded |
 """
-FIFTH_EDITION_CAUSES: Final[dict[Cause, Cause]] = {
+FIFTH_EDITION_CAUSES: Final[dict[InexactCause, InexactCause]] = {
     "values": "threshold",
     "remainder": "threshold",
     "rounded": "threshold",
@@ -42,22 +44,22 @@ FIFTH_EDITION_CAUSES: Final[dict[Cause, Cause]] = {
 """The cause that stands for a newer one, as long as an asker may run Comity 0.4."""
 
 
-class QuestionError(ComityError):
+class PooledQueryError(ComityError):
     """A question cannot be answered as it is written. The message says what to write instead, and quotes no data."""
 
 
-class Part(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+class PoolingStruct(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The base of all parts of an answer."""
 
 
-class Group(Part, frozen=True):
+class GroupExpression(PoolingStruct, frozen=True):
     """A key, or bins of one key, in DuckDB's SQL. The compiler has written it, and no value makes it fail."""
 
     sql: str
     type: ColumnType
 
 
-class Figure(Part, frozen=True):
+class Aggregate(PoolingStruct, frozen=True):
     """Something that a site computes for each group.
 
     | kind | cell | about |
@@ -73,7 +75,7 @@ class Figure(Part, frozen=True):
     column: str = ""
 
 
-class Plan(Part, frozen=True):
+class QueryPlan(PoolingStruct, frozen=True):
     """A site's part of a question. `columns` are the keys and measures that it uses, and `where` is SQL.
 
     `parts` are further groupings that the same answer holds: the totals for shares, or with `describes` the lines of a
@@ -83,28 +85,28 @@ class Plan(Part, frozen=True):
     table: str
     columns: tuple[str, ...]
     where: str
-    groups: tuple[Group, ...]
-    figures: tuple[Figure, ...]
-    parts: Annotated[tuple[Plan, ...], msgspec.Meta(max_length=PARTS_MAX)] = ()
+    groups: tuple[GroupExpression, ...]
+    figures: tuple[Aggregate, ...]
+    parts: Annotated[tuple[QueryPlan, ...], msgspec.Meta(max_length=PARTS_MAX)] = ()
     describes: bool = False
 
 
-class Count(Part, frozen=True, tag="count"):
+class Count(PoolingStruct, frozen=True, tag="count"):
     """A count from `low` to `high`. It is exact if both are equal. Without `high` it has no upper bound."""
 
-    low: Whole
-    high: Whole | None = None
-    cause: Cause = ""
+    low: WholeNumber
+    high: WholeNumber | None = None
+    cause: InexactCause = ""
 
 
-class Sum(Part, frozen=True, tag="sum"):
+class Sum(PoolingStruct, frozen=True, tag="sum"):
     """An exact sum, and the number of values behind it."""
 
     total: Number
-    values: Whole
+    values: WholeNumber
 
 
-class Bins(Part, frozen=True, tag="bins"):
+class Bins(PoolingStruct, frozen=True, tag="bins"):
     """Runs of neighbouring bins, each as its last bin and its count. They ascend, and cover all bins.
 
     Only the sums from either end hold: the first and the last run carry the rounding of all others as ranges.
@@ -113,23 +115,23 @@ class Bins(Part, frozen=True, tag="bins"):
     runs: tuple[tuple[int, Count], ...]
 
 
-class Withheld(Part, frozen=True, tag="withheld"):
+class WithheldCell(PoolingStruct, frozen=True, tag="withheld"):
     """A figure that stays at the site. A count stays only for the cause `threshold`."""
 
-    cause: Cause
+    cause: InexactCause
 
 
-Cell: TypeAlias = Count | Sum | Bins | Withheld
+Cell: TypeAlias = Count | Sum | Bins | WithheldCell
 
 
-class Row(Part, frozen=True, array_like=True):
+class AggregateRow(PoolingStruct, frozen=True, array_like=True):
     """The value of each group of the plan, as SQL casts it to text, and a cell for each figure."""
 
     group: tuple[str | None, ...]
     cells: tuple[Cell, ...]
 
 
-class Answer(Part, frozen=True):
+class SiteResponse(PoolingStruct, frozen=True):
     """All that leaves a site for one question.
 
     A group without a row has fewer than `least_group` persons, perhaps none. With `no_others` it has none: only terms
@@ -137,15 +139,15 @@ class Answer(Part, frozen=True):
     as many persons as rows, so a small group has few rows, too.
     """
 
-    plan: Plan
-    least_group: LeastGroup
-    rows: Annotated[tuple[Row, ...], msgspec.Meta(max_length=GROUPS_MAX)]
+    plan: QueryPlan
+    least_group: MinGroupSize
+    rows: Annotated[tuple[AggregateRow, ...], msgspec.Meta(max_length=GROUPS_MAX)]
     no_others: bool = False
-    parts: tuple[Annotated[tuple[Row, ...], msgspec.Meta(max_length=GROUPS_MAX)], ...] = ()
+    parts: tuple[Annotated[tuple[AggregateRow, ...], msgspec.Meta(max_length=GROUPS_MAX)], ...] = ()
     one_row_each: bool = False
 
-    def of_part(self, place: int) -> Answer:
+    def of_part(self, place: int) -> SiteResponse:
         """The answer to one part of the plan."""
-        return Answer(
+        return SiteResponse(
             self.plan.parts[place], self.least_group, self.parts[place], one_row_each=self.one_row_each
         )

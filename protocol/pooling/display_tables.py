@@ -12,20 +12,20 @@ from fractions import Fraction
 from typing import Final, TypeAlias
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.aggregates import Figure
+from comity.protocol.pooling.aggregates import Aggregate
 from comity.protocol.pooling.intervals import common_ends, intervals
 from comity.protocol.pooling.merging import (
-    Pooled,
+    BinSpan,
     PooledBins,
     PooledCell,
     PooledCount,
-    Span,
+    PooledResult,
     quantile_bounds,
     quotient,
 )
 from comity.protocol.pooling.response_validation import bare_keys
-from comity.protocol.pooling.table_one import Estimate, Line, TableOne, grouping_of
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.table_one import Estimate, TableOne, TableOneLine, grouping_of
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.protocol.serialization.name_escaping import column_spelled
 from comity.protocol.serialization.toml_values import date_of
 
@@ -79,7 +79,7 @@ _CAUSES: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class FigureCell:
+class DisplayCell:
     """A cell's text, without control characters, and the finite bounds of its numeric value, if any."""
 
     text: str
@@ -88,21 +88,21 @@ class FigureCell:
 
 
 @dataclass(frozen=True, slots=True)
-class FigureTable:
+class DisplayTable:
     headings: tuple[str, ...]
-    rows: tuple[tuple[FigureCell, ...], ...]
+    rows: tuple[tuple[DisplayCell, ...], ...]
     notes: tuple[str, ...]
 
-    def has_bins_in(self, row: tuple[FigureCell, ...]) -> bool:
+    def has_bins_in(self, row: tuple[DisplayCell, ...]) -> bool:
         """Whether a row has the bins behind a median. Only a Table 1 has such rows: other tables have columns."""
         return self.headings[0] == _CHARACTERISTIC and row[0].text.startswith(_BINS.format(""))
 
 
-_PaperRow: TypeAlias = tuple[str, list[tuple[FigureCell, str]], bool]
+_TableOneRow: TypeAlias = tuple[str, list[tuple[DisplayCell, str]], bool]
 """A label, each group's cell with the sites that it rests on, and whether the row is exact."""
 
 
-def figure_table(terms: Terms, pooled: Pooled, *, in_full: bool = True) -> FigureTable:
+def figure_table(terms: TableTerms, pooled: PooledResult, *, in_full: bool = True) -> DisplayTable:
     """The figures of a plan and of its parts. Unless `in_full`, bins and the sums behind a Table 1 are left out.
 
     Raises:
@@ -115,7 +115,7 @@ def figure_table(terms: Terms, pooled: Pooled, *, in_full: bool = True) -> Figur
         key.name if key else group.sql for key, group in zip(bare_keys(terms, plan), plan.groups, strict=True)
     ]
     headings += (form.format(figure.column) for figure in plan.figures for form in _forms(figure, in_full))
-    rows: list[tuple[FigureCell, ...]] = []
+    rows: list[tuple[DisplayCell, ...]] = []
     for part in (pooled, *pooled.parts):
         if part.plan.where != plan.where:
             raise DecodeError(
@@ -131,34 +131,36 @@ def figure_table(terms: Terms, pooled: Pooled, *, in_full: bool = True) -> Figur
         for row in part.rows:
             values = dict(zip(part.plan.groups, map(value_text, row.group), strict=True))
             given = dict(zip(part.plan.figures, zip(columns, row.cells, strict=True), strict=True))
-            cells = [FigureCell(values.get(group, "(all)")) for group in plan.groups]
+            cells = [DisplayCell(values.get(group, "(all)")) for group in plan.groups]
             for figure in plan.figures:
                 width = len(_forms(figure, in_full))
                 cells += (
                     _marked(figure, *given[figure], asked)[:width]
                     if figure in given
-                    else [FigureCell("")] * width
+                    else [DisplayCell("")] * width
                 )
             sites = f"{min(len(cell.sites) for cell in row.cells)} of {asked}"
             exact = "yes" if all(_is_exact(*pair, asked) for pair in given.values()) else "no"
-            rows.append((*cells, FigureCell(sites), FigureCell(exact)))
-    return FigureTable(
+            rows.append((*cells, DisplayCell(sites), DisplayCell(exact)))
+    return DisplayTable(
         (*map(column_spelled, headings), "sites", "exact"), tuple(rows), tuple(notes_on(pooled))
     )
 
 
-def paper_table(terms: Terms, pooled: Pooled, table: TableOne, *, in_full: bool = False) -> FigureTable:
+def paper_table(
+    terms: TableTerms, pooled: PooledResult, table: TableOne, *, in_full: bool = False
+) -> DisplayTable:
     """A Table 1 in the layout of a paper. `in_full` adds all other figures of the answers, and the column `exact`."""
     key = bare_keys(terms, pooled.parts[0].plan)[0] if table.by else None
     names = ["all", *(value_text(group[0]) for group in table.groups[1:])]
     if "all" in names[1:] or any(group.type != "text" for group in table.by):
         names[1:] = (_label_level(column_spelled(key.name) if key else "group", name) for name in names[1:])
     headings = (_CHARACTERISTIC, *(heading for name in names for heading in (name, f"{name}_sites")))
-    rows: list[tuple[FigureCell, ...]] = []
+    rows: list[tuple[DisplayCell, ...]] = []
     for label, cells, is_exact in (*_paper_rows(table), *(_further_rows(table) if in_full else ())):
-        pairs = ((cell, FigureCell(sites)) for cell, sites in cells)
-        row = (FigureCell(column_spelled(label)), *(cell for pair in pairs for cell in pair))
-        rows.append((*row, FigureCell("yes" if is_exact else "no")) if in_full else row)
+        pairs = ((cell, DisplayCell(sites)) for cell, sites in cells)
+        row = (DisplayCell(column_spelled(label)), *(cell for pair in pairs for cell in pair))
+        rows.append((*row, DisplayCell("yes" if is_exact else "no")) if in_full else row)
     notes = [
         (
             "n is the number of rows. Percentages are relative to the n of their column, including missing"
@@ -176,12 +178,12 @@ def paper_table(terms: Terms, pooled: Pooled, table: TableOne, *, in_full: bool 
         )
     if any(line.kind == "median" for line in table.lines):
         notes.append(QUANTILES_NOTE)
-    return FigureTable(
+    return DisplayTable(
         (*headings, "exact") if in_full else headings, tuple(rows), (*notes, *notes_on(pooled))
     )
 
 
-def _paper_rows(table: TableOne) -> Iterator[_PaperRow]:
+def _paper_rows(table: TableOne) -> Iterator[_TableOneRow]:
     for line in table.lines:
         figures = [figure for cell in line.cells for figure in cell.values()]
         is_exact = all(figure.is_point and figure.sites == table.asked for figure in figures)
@@ -205,7 +207,7 @@ def _label_sites(figures: Mapping[str, Estimate], asked: int) -> str:
     )
 
 
-def _paper_cell(line: Line, figures: Mapping[str, Estimate], asked: int) -> FigureCell:
+def _paper_cell(line: TableOneLine, figures: Mapping[str, Estimate], asked: int) -> DisplayCell:
     """The text of a cell. Only percentages have bounds for a bar: other figures of a column have no common scale."""
     if line.kind in ("mean", "median"):
         sites = min((figure.sites for figure in figures.values() if figure.sites), default=0)
@@ -214,12 +216,12 @@ def _paper_cell(line: Line, figures: Mapping[str, Estimate], asked: int) -> Figu
             *(_bounds_text(figure, digits) if figure.sites else WITHHELD for figure in figures.values())
         )
         mark = f" ({_label_sites(figures, asked)})" if sites < asked else ""
-        return FigureCell(text + mark if sites else WITHHELD)
+        return DisplayCell(text + mark if sites else WITHHELD)
     count, percent = figures[line.kind], figures.get("percent")
     text = "unknown" if (count.low, count.high) == (0, None) else _bounds_text(count, str)
     if percent is None or (percent.low, percent.high) == (0, 100):
-        return FigureCell(text)
-    return FigureCell(f"{text} ({_bounds_text(percent, '{:.1f}'.format)}%)", percent.low, percent.high)
+        return DisplayCell(text)
+    return DisplayCell(f"{text} ({_bounds_text(percent, '{:.1f}'.format)}%)", percent.low, percent.high)
 
 
 def _bounds_text(figure: Estimate, digits: Callable[[float], str]) -> str:
@@ -230,14 +232,14 @@ def _short(value: float) -> str:
     return f"{value:.2f}" if abs(value) >= 1 else f"{value:.3g}"
 
 
-def _further_rows(table: TableOne) -> Iterator[_PaperRow]:
+def _further_rows(table: TableOne) -> Iterator[_TableOneRow]:
     for column in table.columns:
         for figure in (figure for figure in grouping_of(column)[1] if figure.column):
             given = [table.cell(column.name, group, figure.kind) for group in table.groups]
             shown = [cell and _marked(figure, column, cell, table.asked) for cell in given]
             for place, form in enumerate(_HEADINGS[figure.kind]):
                 if form not in _IN_LINES:
-                    texts = (FigureCell(cells[place].text if cells else WITHHELD) for cells in shown)
+                    texts = (DisplayCell(cells[place].text if cells else WITHHELD) for cells in shown)
                     sites = (f"{len(cell.sites) if cell else 0} of {table.asked}" for cell in given)
                     is_exact = all(cell and _is_exact(None, cell, table.asked) for cell in given)
                     yield form.format(column.name), list(zip(texts, sites, strict=True)), is_exact
@@ -247,7 +249,7 @@ def value_text(value: str | None) -> str:
     return NO_VALUE if value is None else column_spelled(value)
 
 
-def _forms(figure: Figure, in_full: bool) -> tuple[str, ...]:  # noqa: FBT001  the caller's own switch
+def _forms(figure: Aggregate, in_full: bool) -> tuple[str, ...]:  # noqa: FBT001  the caller's own switch
     forms = _HEADINGS[figure.kind]
     return forms[:1] if figure.kind == "bins" and not in_full else forms
 
@@ -261,18 +263,18 @@ def _is_exact(column: Column | None, cell: PooledCell, asked: int) -> bool:
     return column is None or Estimate(*quantile_bounds(column, cell, Fraction(1, 2))).is_point
 
 
-def _marked(figure: Figure, column: Column | None, cell: PooledCell, asked: int) -> list[FigureCell]:
+def _marked(figure: Aggregate, column: Column | None, cell: PooledCell, asked: int) -> list[DisplayCell]:
     return [
         replace(shown, text=shown.text + basis_text(cell, asked)) for shown in _cells(figure, column, cell)
     ]
 
 
-def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[FigureCell]:
+def _cells(figure: Aggregate, column: Column | None, cell: PooledCell) -> Sequence[DisplayCell]:
     if isinstance(cell, PooledCount):
         text = range_text(cell.low, cell.high, least="0")
-        return [FigureCell(text, float(cell.low), float(cell.high) if cell.high else None)]
+        return [DisplayCell(text, float(cell.low), float(cell.high) if cell.high else None)]
     if not cell.sites:
-        return [FigureCell(WITHHELD)] * len(_HEADINGS[figure.kind])
+        return [DisplayCell(WITHHELD)] * len(_HEADINGS[figure.kind])
     if isinstance(cell, PooledBins):
         return _median_and_bins(column, cell) if column else ()
     if figure.kind == "squares":
@@ -287,24 +289,24 @@ def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[
     ]
 
 
-def _median_and_bins(column: Column, cell: PooledBins) -> list[FigureCell]:
+def _median_and_bins(column: Column, cell: PooledBins) -> list[DisplayCell]:
     low, high = quantile_bounds(column, cell, Fraction(1, 2))
     median = range_text(*(None if bound is None else float_text(bound) for bound in (low, high)))
     spans = intervals(cell, common_ends(cell, len(column.edges)))
     bins = (f"{_span_text(column.edges, span)}: {range_text(span.low, span.high)}" for span in spans)
-    return [FigureCell(median, low, high), FigureCell("; ".join(bins))]
+    return [DisplayCell(median, low, high), DisplayCell("; ".join(bins))]
 
 
-def _span_text(edges: Sequence[str], span: Span) -> str:
+def _span_text(edges: Sequence[str], span: BinSpan) -> str:
     start = [f"from {edges[span.first - 1]}"] if span.first else []
     end = [f"below {edges[span.last]}"] if span.last < len(edges) else []
     return " to ".join(start + end) or "all"
 
 
-def _number(value: float | None) -> FigureCell:
+def _number(value: float | None) -> DisplayCell:
     if value is None:
-        return FigureCell(NO_VALUE)
-    return FigureCell(float_text(value), value, value) if math.isfinite(value) else FigureCell(str(value))
+        return DisplayCell(NO_VALUE)
+    return DisplayCell(float_text(value), value, value) if math.isfinite(value) else DisplayCell(str(value))
 
 
 def float_text(value: float) -> str:
@@ -329,7 +331,7 @@ def basis_text(cell: PooledCell, asked: int) -> str:
     return f" ({len(cell.sites)} of {asked})" if is_partial else ""
 
 
-def notes_on(pooled: Pooled) -> Iterator[str]:
+def notes_on(pooled: PooledResult) -> Iterator[str]:
     """Sentences on all that the figures leave out."""
     if pooled.missing:
         yield (

@@ -12,7 +12,7 @@ import msgspec
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, salted
 from comity.protocol.limits import BUNDLE_BYTES_MAX, MEMBERS_MAX
-from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 from comity.protocol.serialization.identifiers import MemberId, Salt, sha256
 
 PROOF_MAGIC: Final = b"comity pooled 1\n"
@@ -21,7 +21,7 @@ POOLED_BYTES_KEPT: Final = 2 * 1_048_576
 _Bytes = Annotated[bytes, msgspec.Meta(max_length=BUNDLE_BYTES_MAX)]
 
 
-class FiguresFile(Form, frozen=True, forbid_unknown_fields=True):
+class AggregatesFile(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
     """A JSON file with the salt for its digest, or a sealed file, which contains its own salt."""
 
     content: _Bytes
@@ -39,7 +39,7 @@ class FiguresFile(Form, frozen=True, forbid_unknown_fields=True):
         return bytes.fromhex(salted(sha256(self.content).hex(), self.salt))
 
 
-class Proof(Form, frozen=True, forbid_unknown_fields=True):
+class PooledProof(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
     """All that a stranger needs to pool the answers again. In its file, `PROOF_MAGIC` comes first.
 
     `salt` is that of the pooled figures. `missing` are the sites without whose answers the asker has pooled.
@@ -47,16 +47,16 @@ class Proof(Form, frozen=True, forbid_unknown_fields=True):
 
     bundle: _Bytes
     salt: Salt
-    answers: Annotated[dict[MemberId, FiguresFile], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
+    answers: Annotated[dict[MemberId, AggregatesFile], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     missing: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
     def written(self) -> bytes:
         return PROOF_MAGIC + encode(self)
 
 
-def read_proof(data: bytes) -> Proof:
+def read_proof(data: bytes) -> PooledProof:
     """Raises: DecodeError: the file is cut or changed."""
     try:
-        return decode(data.removeprefix(PROOF_MAGIC), Proof, BUNDLE_BYTES_MAX)
+        return decode(data.removeprefix(PROOF_MAGIC), PooledProof, BUNDLE_BYTES_MAX)
     except DecodeError as exc:
         raise DecodeError("the proof file is truncated or was modified; get a new copy") from exc

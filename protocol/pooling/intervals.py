@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from comity.protocol.pooling.merging import PooledBins, Span
+from comity.protocol.pooling.merging import BinSpan, PooledBins
 
 
 def common_ends(cell: PooledBins, edges: int) -> list[int]:
@@ -14,7 +14,7 @@ def common_ends(cell: PooledBins, edges: int) -> list[int]:
     return [*sorted({span.last for span in cell.spans} - crossed - {edges}), edges]
 
 
-def intervals(cell: PooledBins, ends: Sequence[int]) -> Iterator[Span]:
+def intervals(cell: PooledBins, ends: Sequence[int]) -> Iterator[BinSpan]:
     """The true bounds of the count in each interval, at the sites that gave bins. No span crosses one of `ends`."""
     for before, last in pairwise([-1, *ends]):
         low, high = _total([span for span in cell.spans if before < span.last <= last])
@@ -23,9 +23,9 @@ def intervals(cell: PooledBins, ends: Sequence[int]) -> Iterator[Span]:
             least, most = _total([span for span in cell.spans if span.last <= before])
             low = 0 if most is None else max(0, low - (most - least))
             high = None if most is None or high is None else high + (most - least)
-        yield Span(before + 1, last, str(low), None if high is None else str(high))
+        yield BinSpan(before + 1, last, str(low), None if high is None else str(high))
 
 
-def _total(spans: Sequence[Span]) -> tuple[int, int | None]:
+def _total(spans: Sequence[BinSpan]) -> tuple[int, int | None]:
     highs = [int(span.high) for span in spans if span.high is not None]
     return sum(int(span.low) for span in spans), sum(highs) if len(highs) == len(spans) else None

@@ -9,7 +9,7 @@ from decimal import Decimal
 from typing import Final
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.aggregates import Group, Plan, Row
+from comity.protocol.pooling.aggregates import AggregateRow, GroupExpression, QueryPlan
 from comity.protocol.pooling.response_validation import GroupValues, group_values
 from comity.protocol.pooling.terms import Column
 
@@ -18,20 +18,24 @@ _NUMBER: Final = re.compile(r"(?:(<=|>=|[<>≤≥]) ?)?((?:(?<![^(\[<>=≤≥])-
 """An optional comparison and a number. A hyphen is a minus sign only at the start, or after a bracket or comparison."""
 
 
-def list_levels(column: Column | None, group: Group) -> list[GroupValues]:
+def list_levels(column: Column | None, group: GroupExpression) -> list[GroupValues]:
     """Return the values that the terms list for a key, spelled as in pooled rows."""
     if column is None:
         return []
-    plan, levels = Plan("", (), "", (group,), ()), list[GroupValues]()
+    plan, levels = QueryPlan("", (), "", (group,), ()), list[GroupValues]()
     is_by_year = (column.type, group.type) == ("date", "integer")
     for value in column.values:
         # No site can report a value that does not have the key's type.
         with suppress(DecodeError):
-            levels.append(group_values(plan, Row((value[:4].lstrip("0") if is_by_year else value,), ())))
+            levels.append(
+                group_values(plan, AggregateRow((value[:4].lstrip("0") if is_by_year else value,), ()))
+            )
     return levels
 
 
-def order_levels(levels: Iterable[GroupValues], listed: list[GroupValues], group: Group) -> list[GroupValues]:
+def order_levels(
+    levels: Iterable[GroupValues], listed: list[GroupValues], group: GroupExpression
+) -> list[GroupValues]:
     """Sort distinct levels by value, with the missing level last. Text listed in a custom order keeps that order."""
     is_custom = group.type == "text" and listed != sorted(listed)
     positions = {level: position for position, level in enumerate(listed)} if is_custom else {}

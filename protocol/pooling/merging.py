@@ -17,54 +17,54 @@ from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.aggregates import (
-    Answer,
+    Aggregate,
     Bins,
-    Cause,
     Cell,
     Count,
-    Figure,
-    Part,
-    Plan,
+    InexactCause,
+    PoolingStruct,
+    QueryPlan,
+    SiteResponse,
     Sum,
-    Withheld,
+    WithheldCell,
 )
 from comity.protocol.pooling.response_validation import (
     GroupValues,
     group_values,
     require_fitting,
 )
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 
 DIGITS: Final = 50
 """Significant digits of a pooled sum. Sums of integers and decimals have at most 38, so they stay exact."""
 
 
-class PooledPart(Part, frozen=True):
+class PooledAggregate(PoolingStruct, frozen=True):
     """`sites` gave the figure, and `causes` say why a site gave none or a range. Both name places in `Pooled.sites`.
 
     A figure is `exact` if every site that was asked gave it exactly.
     """
 
     sites: tuple[int, ...]
-    causes: tuple[tuple[int, Cause], ...]
+    causes: tuple[tuple[int, InexactCause], ...]
     exact: bool
 
 
-class PooledCount(PooledPart, frozen=True, tag="count"):
+class PooledCount(PooledAggregate, frozen=True, tag="count"):
     """A range that holds the count of all sites that were asked."""
 
     low: str
     high: str | None
 
 
-class PooledSum(PooledPart, frozen=True, tag="sum"):
+class PooledSum(PooledAggregate, frozen=True, tag="sum"):
     """The sum, or the centred squares, of so many `values` at `sites`."""
 
     total: str
     values: str
 
 
-class Span(Part, frozen=True, array_like=True):
+class BinSpan(PoolingStruct, frozen=True, array_like=True):
     """The values that sites counted together in the bins `first` to `last`."""
 
     first: int
@@ -73,42 +73,42 @@ class Span(Part, frozen=True, array_like=True):
     high: str | None
 
 
-class PooledBins(PooledPart, frozen=True, tag="bins"):
+class PooledBins(PooledAggregate, frozen=True, tag="bins"):
     """The values at `sites`. Each value is in one span. Spans overlap if sites have joined different bins."""
 
-    spans: tuple[Span, ...]
+    spans: tuple[BinSpan, ...]
 
 
 PooledCell: TypeAlias = PooledCount | PooledSum | PooledBins
 
 
-class PooledRow(Part, frozen=True, array_like=True):
+class PooledRow(PoolingStruct, frozen=True, array_like=True):
     group: GroupValues
     cells: tuple[PooledCell, ...]
 
 
-class Pooled(Part, frozen=True):
+class PooledResult(PoolingStruct, frozen=True):
     """The figures of `sites`, without those that are `missing`. With `no_others`, groups without a row are empty.
 
     `parts` has the figures of each part of the plan.
     """
 
-    plan: Plan
+    plan: QueryPlan
     sites: tuple[str, ...]
     missing: tuple[str, ...]
     rows: tuple[PooledRow, ...]
     least_groups: tuple[int, ...]
     no_others: bool
-    parts: tuple[Pooled, ...] = ()
+    parts: tuple[PooledResult, ...] = ()
 
 
 def pool_answers(
-    terms: Terms,
-    answers: Mapping[str, Answer],
+    terms: TableTerms,
+    answers: Mapping[str, SiteResponse],
     missing: Sequence[str] = (),
     *,
     groups: Sequence[GroupValues] | None = None,
-) -> Pooled:
+) -> PooledResult:
     """Pool the answers, by their sites. `groups` chooses the rows; by default they are all that any site shows.
 
     Raises:
@@ -125,8 +125,8 @@ def pool_answers(
             require_fitting(terms, plan, answers[site])
         except DecodeError as exc:
             raise DecodeError(f"the response from {site} cannot be pooled: {exc}") from exc
-    merger = _Merger(terms, [answers[site] for site in sites], is_whole=not missing)
-    return Pooled(
+    merger = _ResponseMerger(terms, [answers[site] for site in sites], is_whole=not missing)
+    return PooledResult(
         plan,
         tuple(sites),
         tuple(sorted(set(missing))),
@@ -140,14 +140,14 @@ def pool_answers(
     )
 
 
-class _Merger:
-    def __init__(self, terms: Terms, answers: Sequence[Answer], *, is_whole: bool) -> None:
+class _ResponseMerger:
+    def __init__(self, terms: TableTerms, answers: Sequence[SiteResponse], *, is_whole: bool) -> None:
         self._terms, self._answers, self._plan, self._is_whole = terms, answers, answers[0].plan, is_whole
         self._rows = [{group_values(self._plan, row): row.cells for row in answer.rows} for answer in answers]
         empty: dict[str, Cell] = {"sum": Sum("0", "0"), "squares": Sum("0", "0"), "bins": Bins(())}
         zeros = tuple(empty.get(figure.kind, Count("0", "0")) for figure in self._plan.figures)
         self._absent = [
-            zeros if answer.no_others else (Withheld("threshold"),) * len(zeros) for answer in answers
+            zeros if answer.no_others else (WithheldCell("threshold"),) * len(zeros) for answer in answers
         ]
 
     def groups(self) -> list[GroupValues]:
@@ -170,7 +170,7 @@ class _Merger:
         cells = dict(zip(self._plan.figures, zip(*of_sites, strict=True), strict=True))
         return PooledRow(group, tuple(self._cell(figure, cells) for figure in cells))
 
-    def _cell(self, figure: Figure, of_figures: Mapping[Figure, Sequence[Cell]]) -> PooledCell:
+    def _cell(self, figure: Aggregate, of_figures: Mapping[Aggregate, Sequence[Cell]]) -> PooledCell:
         cells = of_figures[figure]
         match figure.kind:
             case "sum":
@@ -181,7 +181,7 @@ class _Merger:
                     str(_value_count(sums)),
                 )
             case "squares":
-                return self._squares(cells, of_figures[Figure("sum", figure.column)])
+                return self._squares(cells, of_figures[Aggregate("sum", figure.column)])
             case "bins":
                 return PooledBins(*self._sites_causes_and_exactness(cells), _spans(cells))
             case _:
@@ -199,9 +199,9 @@ class _Merger:
 
     def _sites_causes_and_exactness(
         self, cells: Sequence[Cell]
-    ) -> tuple[tuple[int, ...], tuple[tuple[int, Cause], ...], bool]:
-        sites = tuple(site for site, cell in enumerate(cells) if not isinstance(cell, Withheld))
-        causes: list[tuple[int, Cause]] = [
+    ) -> tuple[tuple[int, ...], tuple[tuple[int, InexactCause], ...], bool]:
+        sites = tuple(site for site, cell in enumerate(cells) if not isinstance(cell, WithheldCell))
+        causes: list[tuple[int, InexactCause]] = [
             (site, cause) for site, cell in enumerate(cells) for cause in _causes(cell)
         ]
         return sites, tuple(causes), self._is_whole and not causes
@@ -210,7 +210,7 @@ class _Merger:
         if len(cells) > 1:
             # A site's squares are centred on its own mean, so they merge only beside its sum.
             cells = [
-                total if isinstance(total, Withheld) else cell
+                total if isinstance(total, WithheldCell) else cell
                 for cell, total in zip(cells, totals, strict=True)
             ]
         squares = [cell for cell in cells if isinstance(cell, Sum)]
@@ -225,14 +225,14 @@ class _Merger:
         )
 
 
-def _causes(cell: Cell) -> list[Cause]:
+def _causes(cell: Cell) -> list[InexactCause]:
     match cell:
-        case Withheld(cause):
+        case WithheldCell(cause):
             return [cause]
         case Count(low, high, cause) if int(low) != int(high or -1):
             return [cause or "threshold"]
         case Bins(runs):
-            causes: set[Cause] = {cause for _, count in runs for cause in _causes(count)}
+            causes: set[InexactCause] = {cause for _, count in runs for cause in _causes(count)}
             return sorted(causes)
         case _:
             return []
@@ -246,20 +246,20 @@ def _value_count(sums: Iterable[Sum]) -> int:
     return sum(int(part.values) for part in sums)
 
 
-def _sum_range(counts: Sequence[Count | Span]) -> tuple[str, str | None]:
+def _sum_range(counts: Sequence[Count | BinSpan]) -> tuple[str, str | None]:
     highs = [int(count.high) for count in counts if count.high is not None]
     high = str(sum(highs)) if len(highs) == len(counts) else None
     return str(sum(int(count.low) for count in counts)), high
 
 
-def _spans(cells: Iterable[Cell]) -> tuple[Span, ...]:
+def _spans(cells: Iterable[Cell]) -> tuple[BinSpan, ...]:
     counts = defaultdict[tuple[int, int], list[Count]](list)
     for runs in (cell.runs for cell in cells if isinstance(cell, Bins)):
         first = 0
         for last, count in runs:
             counts[first, last].append(count)
             first = last + 1
-    return tuple(Span(*bins, *_sum_range(counts[bins])) for bins in sorted(counts))
+    return tuple(BinSpan(*bins, *_sum_range(counts[bins])) for bins in sorted(counts))
 
 
 def decimal_text(number: Fraction) -> str:

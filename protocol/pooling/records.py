@@ -12,8 +12,8 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.protocol.limits import COLUMNS_MAX, MEMBERS_MAX
-from comity.protocol.pooling.terms import LeastGroup, Name, PerDay, Terms
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.pooling.terms import DailyLimit, MinGroupSize, Name, TableTerms
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.identifiers import (
     ClassName,
     Code,
@@ -44,7 +44,7 @@ LET_GO: Final = "figures_let_go"
 _ASSET: Final = re.compile(rf"[^/]+/({ANSWERS}|{POOLED})/[^/]+/([0-9a-f]{{16}})-[0-9a-f]{{16}}")
 
 
-class Offer(Form, frozen=True):
+class Offer(CanonicalStruct, frozen=True):
     """A site's consent that members ask about its table, and pool the answers. A revocation withdraws it.
 
     `terms` is the digest of the terms that the site agrees to. `least_group`, `askers`, `approval` and
@@ -57,8 +57,8 @@ class Offer(Form, frozen=True):
     table: Code
     terms: Digest
     not_after: Timestamp
-    least_group: LeastGroup
-    questions_per_day: PerDay
+    least_group: MinGroupSize
+    questions_per_day: DailyLimit
     memory: Digest
     askers: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     approval: ClassName | None = None
@@ -68,7 +68,7 @@ class Offer(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-class Question(Form, frozen=True):
+class PooledQuery(CanonicalStruct, frozen=True):
     """One `SELECT` for some sites, under a credential of the asker. `terms` is the digest of the table's terms.
 
     With `fixed_sites`, a proof must include each of `sites` or list it as missing. Releases up to 0.5 did not set the
@@ -87,7 +87,7 @@ class Question(Form, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-def terms_digest(terms: Terms) -> bytes:
+def terms_digest(terms: TableTerms) -> bytes:
     return sha256(encode(terms))
 
 

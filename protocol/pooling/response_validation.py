@@ -14,17 +14,17 @@ import msgspec
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.aggregates import (
     ANSWER_BYTES_MAX,
-    Answer,
+    Aggregate,
+    AggregateRow,
     Bins,
     Cell,
     Count,
-    Figure,
-    Plan,
-    Row,
+    QueryPlan,
+    SiteResponse,
     Sum,
-    Withheld,
+    WithheldCell,
 )
-from comity.protocol.pooling.terms import Column, ColumnType, Terms
+from comity.protocol.pooling.terms import Column, ColumnType, TableTerms
 
 GroupValues: TypeAlias = tuple[str | None, ...]
 
@@ -44,7 +44,7 @@ def _require(holds: object, problem: str) -> None:
         raise DecodeError(problem)
 
 
-def group_values(plan: Plan, row: Row) -> GroupValues:
+def group_values(plan: QueryPlan, row: AggregateRow) -> GroupValues:
     """The group of a row, in the one spelling by which the rows of all sites are matched."""
     pairs = zip(row.group, plan.groups, strict=True)
     return tuple(None if text is None else _spelled(text, group.type) for text, group in pairs)
@@ -69,19 +69,19 @@ def _spelled(text: str, column_type: ColumnType) -> str:
     return text
 
 
-def bare_keys(terms: Terms, plan: Plan) -> list[Column | None]:
+def bare_keys(terms: TableTerms, plan: QueryPlan) -> list[Column | None]:
     """For each group its key, unless it has bins."""
     by_sql = {'"' + column.name.replace('"', '""') + '"': column for column in terms.columns}
     return [by_sql.get(group.sql) for group in plan.groups]
 
 
-def require_consistent(answer: Answer) -> None:
+def require_consistent(answer: SiteResponse) -> None:
     """Raises: DecodeError: parts of the answer contradict each other."""
     plan, figures = answer.plan, set(answer.plan.figures)
     _require(
         0 < len(figures) == len(plan.figures), "the query plan has no aggregates or has a duplicate aggregate"
     )
-    sums = {Figure("sum", figure.column) for figure in figures if figure.kind == "squares"}
+    sums = {Aggregate("sum", figure.column) for figure in figures if figure.kind == "squares"}
     _require(sums <= figures, "the query plan has a sum of squares without the corresponding sum")
     for row in answer.rows:
         _require(
@@ -104,14 +104,14 @@ def require_consistent(answer: Answer) -> None:
         require_consistent(answer.of_part(place))
 
 
-def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
+def _require_cell(figure: Aggregate, cells: Mapping[Aggregate, Cell]) -> None:
     match figure.kind, cells[figure]:
         case "rows" | "persons" | "values", Count() as count:
             _require_range(count)
         case "sum" | "squares", Sum(total, values):
             _require(int(values) or not Decimal(total), "a sum is nonzero but is based on zero values")
             _require(figure.kind == "sum" or Decimal(total) >= 0, "a sum of squares is negative")
-            if isinstance(plain := cells[Figure("sum", figure.column)], Sum):
+            if isinstance(plain := cells[Aggregate("sum", figure.column)], Sum):
                 _require(
                     int(plain.values) == int(values),
                     "a sum and its sum of squares are based on different numbers of values",
@@ -121,9 +121,9 @@ def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
             _require(runs and ends == sorted(set(ends)), "the bins are not in ascending order")
             for _, count in runs:
                 _require_range(count)
-        case _, Withheld("threshold"):
+        case _, WithheldCell("threshold"):
             pass
-        case "sum" | "squares" | "bins", Withheld("values" | "remainder" | "earlier" | "memory" | "full"):
+        case "sum" | "squares" | "bins", WithheldCell("values" | "remainder" | "earlier" | "memory" | "full"):
             pass
         case _:
             raise DecodeError(
@@ -136,7 +136,7 @@ def _require_range(count: Count) -> None:
     _require(int(count.low) <= int(count.high or count.low), "a range's upper bound is below its lower bound")
 
 
-def require_fitting(terms: Terms, plan: Plan, answer: Answer) -> None:
+def require_fitting(terms: TableTerms, plan: QueryPlan, answer: SiteResponse) -> None:
     """Check that an answer can be pooled with all others that pass this check.
 
     Raises:
@@ -166,14 +166,14 @@ def require_fitting(terms: Terms, plan: Plan, answer: Answer) -> None:
                 _require_of_column(column, figure, row.cells[place])
         else:
             _require(
-                figure in (Figure("rows"), Figure("persons")),
+                figure in (Aggregate("rows"), Aggregate("persons")),
                 "the query plan uses a column that is not in the table definition",
             )
     for place, part in enumerate(plan.parts):
         require_fitting(terms, part, answer.of_part(place))
 
 
-def _require_of_column(column: Column, figure: Figure, cell: Cell) -> None:
+def _require_of_column(column: Column, figure: Aggregate, cell: Cell) -> None:
     match figure.kind, cell:
         case _, Bins(runs):
             _require(
@@ -189,12 +189,12 @@ def _require_of_column(column: Column, figure: Figure, cell: Cell) -> None:
             pass
 
 
-def decode_answer_file(data: bytes) -> Answer:
+def decode_answer_file(data: bytes) -> SiteResponse:
     """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
     if len(data) > ANSWER_BYTES_MAX:
         raise DecodeError(f"a site response must be at most {ANSWER_BYTES_MAX} bytes")
     try:
-        answer = msgspec.json.decode(data, type=Answer)
+        answer = msgspec.json.decode(data, type=SiteResponse)
     except (msgspec.DecodeError, ValueError, RecursionError) as exc:
         raise DecodeError("the file is not a valid JSON site response") from exc
     require_consistent(answer)

@@ -9,25 +9,25 @@ from fractions import Fraction
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.aggregates import Figure, Group
+from comity.protocol.pooling.aggregates import Aggregate, GroupExpression
 from comity.protocol.pooling.level_order import list_levels, order_levels
 from comity.protocol.pooling.merging import (
-    Pooled,
     PooledBins,
     PooledCell,
     PooledCount,
+    PooledResult,
     PooledSum,
     quantile_bounds,
     quotient,
 )
 from comity.protocol.pooling.response_validation import GroupValues, bare_keys
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 
 CELLS_MAX: Final = 100_000
 """Levels times groups. An answer lists only the pairs that have enough persons, and a Table 1 has all pairs."""
 _QUARTILES: Final = {"median": Fraction(1, 2), "q1": Fraction(1, 4), "q3": Fraction(3, 4)}
 
-Grouping: TypeAlias = tuple[tuple[Group, ...], tuple[Figure, ...]]
+Grouping: TypeAlias = tuple[tuple[GroupExpression, ...], tuple[Aggregate, ...]]
 _Levels: TypeAlias = dict[GroupValues, dict[str, PooledCell]]
 """The cells of one column in one group, by level and kind of figure. A measure has only the level `()`."""
 
@@ -44,7 +44,7 @@ class Estimate(NamedTuple):
         return self.low is not None and self.low == self.high
 
 
-class Line(NamedTuple):
+class TableOneLine(NamedTuple):
     """A row of the table. For each group, `cells` has its figures by the name of their statistic."""
 
     kind: Literal["n", "persons", "count", "missing", "mean", "median"]
@@ -53,25 +53,29 @@ class Line(NamedTuple):
     cells: Sequence[Mapping[str, Estimate]]
 
 
-def totals_of(terms: Terms) -> tuple[Figure, ...]:
-    return (Figure("rows"), Figure("persons")) if terms.person else (Figure("rows"),)
+def totals_of(terms: TableTerms) -> tuple[Aggregate, ...]:
+    return (Aggregate("rows"), Aggregate("persons")) if terms.person else (Aggregate("rows"),)
 
 
 def grouping_of(column: Column) -> Grouping:
     """The groups and the figures that describe a column."""
     if column.measure and not column.values:
         name = column.name
-        sums = (Figure("values", name), Figure("sum", name), Figure("squares", name))
-        return (), ((*sums, Figure("bins", name)) if column.edges else sums)
+        sums = (Aggregate("values", name), Aggregate("sum", name), Aggregate("squares", name))
+        return (), ((*sums, Aggregate("bins", name)) if column.edges else sums)
     if not column.key:
-        return (), (Figure("values", column.name),)
+        return (), (Aggregate("values", column.name),)
     name = '"' + column.name.replace('"', '""') + '"'
-    levels = Group(f"year({name})", "integer") if column.type == "date" else Group(name, column.type)
-    return (levels,), (Figure("rows"),)
+    levels = (
+        GroupExpression(f"year({name})", "integer")
+        if column.type == "date"
+        else GroupExpression(name, column.type)
+    )
+    return (levels,), (Aggregate("rows"),)
 
 
 def groupings(
-    terms: Terms, by: tuple[Group, ...], columns: Sequence[Column]
+    terms: TableTerms, by: tuple[GroupExpression, ...], columns: Sequence[Column]
 ) -> Iterator[tuple[str, Grouping]]:
     """The parts of a Table 1 by one group or none, each with the name of the column that it describes."""
     if by:
@@ -112,7 +116,7 @@ def within(total: Estimate, counts: Sequence[Estimate]) -> list[Estimate]:
     return [count._replace(high=min(high, (count.low or 0) + rest)) for count, high in pairs]
 
 
-def _described(terms: Terms, pooled: Pooled) -> tuple[tuple[Group, ...], list[Column]]:
+def _described(terms: TableTerms, pooled: PooledResult) -> tuple[tuple[GroupExpression, ...], list[Column]]:
     """The group and the columns of a Table 1. A plan with any further figure is refused, so the table shows all."""
     plans = [part.plan for part in pooled.parts]
     parts = [(plan.groups, plan.figures) for plan in plans]
@@ -139,7 +143,7 @@ class TableOne:
         DecodeError: the plan has another form, or the counts contradict each other.
     """
 
-    def __init__(self, terms: Terms, pooled: Pooled) -> None:
+    def __init__(self, terms: TableTerms, pooled: PooledResult) -> None:
         self.by, self.columns = _described(terms, pooled)
         self.asked = len(pooled.sites) + len(pooled.missing)
         self._given = defaultdict[tuple[str, GroupValues], _Levels](dict)
@@ -202,19 +206,23 @@ class TableOne:
 
     def _count_line(
         self, kind: Literal["count", "missing"], name: str, level: str | None, counts: Sequence[Estimate]
-    ) -> Line:
+    ) -> TableOneLine:
         pairs = zip(self._by_groups(counts), self._totals, strict=True)
-        return Line(kind, name, level, [self._with_percent(kind, *pair) for pair in pairs])
+        return TableOneLine(kind, name, level, [self._with_percent(kind, *pair) for pair in pairs])
 
-    def _total_lines(self, terms: Terms) -> Iterator[Line]:
+    def _total_lines(self, terms: TableTerms) -> Iterator[TableOneLine]:
         total, *counts = self._totals
-        yield Line("n", None, None, [{"n": total}, *(self._with_percent("n", n, total) for n in counts)])
+        yield TableOneLine(
+            "n", None, None, [{"n": total}, *(self._with_percent("n", n, total) for n in counts)]
+        )
         if terms.person:
             pairs = zip(self.groups, self._totals, strict=True)
             persons = (within(n, [self._count("", group, "persons")])[0] for group, n in pairs)
-            yield Line("persons", None, None, [{"persons": self._settled(count)} for count in persons])
+            yield TableOneLine(
+                "persons", None, None, [{"persons": self._settled(count)} for count in persons]
+            )
 
-    def _lines(self, column: Column) -> Iterator[Line]:
+    def _lines(self, column: Column) -> Iterator[TableOneLine]:
         name, pairs = column.name, list(zip(self.groups, self._totals, strict=True))
         if grouping_of(column)[0]:
             levels: list[GroupValues] = [*(key for key in self._levels[name] if key != (None,)), (None,)]
@@ -225,9 +233,11 @@ class TableOne:
                 yield self._count_line("missing" if level is None else "count", name, level, of_groups)
             return
         if column.measure:
-            yield Line("mean", name, None, [self._mean(name, group) for group in self.groups])
+            yield TableOneLine("mean", name, None, [self._mean(name, group) for group in self.groups])
         if column.edges:
-            yield Line("median", name, None, [self._quartiles(column, group) for group in self.groups])
+            yield TableOneLine(
+                "median", name, None, [self._quartiles(column, group) for group in self.groups]
+            )
         missing = [_missing(n, self._count(name, group, "values")) for group, n in pairs]
         yield self._count_line("missing", name, None, missing)
 

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, MEMBERS_MAX
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import ClassName, Code, MemberId
 
 LEAST_GROUP: Final = 5
@@ -25,8 +25,8 @@ CUTOFFS_MAX: Final = 8
 ColumnType: TypeAlias = Literal["text", "integer", "decimal", "float", "date", "boolean"]
 Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 """The name of a column, as questions write it."""
-LeastGroup: TypeAlias = Annotated[int, msgspec.Meta(ge=LEAST_GROUP, le=1_000_000)]
-PerDay: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
+MinGroupSize: TypeAlias = Annotated[int, msgspec.Meta(ge=LEAST_GROUP, le=1_000_000)]
+DailyLimit: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
 _Number: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^-?[0-9]{1,28}(\.[0-9]{1,18})?\Z")]
 _IN_SQL: Final = {
     "text": "VARCHAR",
@@ -37,7 +37,7 @@ _IN_SQL: Final = {
 }
 
 
-class Column(Form, frozen=True):
+class Column(CanonicalStruct, frozen=True):
     """A column that pooled queries can use. Queries group and filter by a `key`, and sum a `measure`.
 
     `places` is the number of decimal places. `values` lists all possible values of a key, as SQL casts them to text; if
@@ -71,7 +71,7 @@ class Column(Form, frozen=True):
         return f"DECIMAL(18,{self.places})" if self.type == "decimal" else _IN_SQL[self.type]
 
 
-class Terms(Form, frozen=True):
+class TableTerms(CanonicalStruct, frozen=True):
     """A table that sites may offer.
 
     `person` names the column that identifies a person; without it, each row is a person. A figure leaves only if
@@ -81,8 +81,8 @@ class Terms(Form, frozen=True):
 
     name: Code
     columns: Annotated[tuple[Column, ...], msgspec.Meta(min_length=1, max_length=COLUMNS_MAX)]
-    least_group: LeastGroup
-    questions_per_day: PerDay
+    least_group: MinGroupSize
+    questions_per_day: DailyLimit
     person: Name | None = None
     askers: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     approval: ClassName | None = None

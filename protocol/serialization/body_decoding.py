@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar, overload
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.serialization.encoding import Form, decode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode
 from comity.protocol.serialization.envelope import Header, SignedRecord
 from comity.protocol.serialization.kinds import KIND_OF
 
-B = TypeVar("B", bound=Form)
-B_co = TypeVar("B_co", bound=Form, covariant=True)
+B = TypeVar("B", bound=CanonicalStruct)
+B_co = TypeVar("B_co", bound=CanonicalStruct, covariant=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +42,14 @@ class DecodedRecord(Generic[B_co]):
         return self.record.header.authority
 
 
-R = TypeVar("R", bound=DecodedRecord[Form])
+R = TypeVar("R", bound=DecodedRecord[CanonicalStruct])
 
 
 @overload
-def decode_body(record: SignedRecord) -> Form: ...
+def decode_body(record: SignedRecord) -> CanonicalStruct: ...
 @overload
 def decode_body(record: SignedRecord, form: type[B]) -> B: ...
-def decode_body(record: SignedRecord, form: type[Form] = Form) -> Form:
+def decode_body(record: SignedRecord, form: type[CanonicalStruct] = CanonicalStruct) -> CanonicalStruct:
     """Read the body of a record in the form of its kind.
 
     Raises:

@@ -34,7 +34,7 @@ _PLAIN_TEXT: Final = STRING_BYTES_MAX // 4
 
 
 # gc=False: a frozen object refers to older objects only, so it cannot be part of a cycle.
-class Form(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class CanonicalStruct(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Base of every structure that is written in canonical MessagePack.
 
     A required field is always written. An optional one has the empty value of its type as its default, or
@@ -64,7 +64,7 @@ def encode(form: msgspec.Struct | Value) -> bytes:
         LocalProtocolError: the value holds a float, a null, an integer beyond 64 bits signed, a text longer than
             `STRING_BYTES_MAX`, or a map with keys that are not text; or it is nested deeper than `DEPTH_MAX`.
     """
-    plain = _encode_fast(form) if isinstance(form, Form) else None
+    plain = _encode_fast(form) if isinstance(form, CanonicalStruct) else None
     if plain is not None:
         return plain
     value = msgspec.to_builtins(form, builtin_types=(bytes,), order="sorted")
@@ -134,7 +134,7 @@ def _decoder(form: type[T]) -> msgspec.msgpack.Decoder[T]:
 _encoder = msgspec.msgpack.Encoder(order="sorted")
 
 
-def _encode_fast(form: Form) -> bytes | None:
+def _encode_fast(form: CanonicalStruct) -> bytes | None:
     """Write a form on a fast path. Return None if it is long, or if a value is not of its field's type.
 
     Most forms take this path; `encode` checks the others fully. The types of fields are within the value model, so a

@@ -28,7 +28,7 @@ from comity.protocol.limits import (
     SIGNATURES_MAX,
     SUBJECTS_MAX,
 )
-from comity.protocol.serialization.encoding import Form, decode, decode_plain, decode_value, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, decode_plain, decode_value, encode
 from comity.protocol.serialization.identifiers import (
     DIGEST_BYTES,
     Code,
@@ -42,7 +42,7 @@ from comity.protocol.serialization.identifiers import (
     Timestamp,
     sha256,
 )
-from comity.protocol.serialization.kinds import KINDS, Kind
+from comity.protocol.serialization.kinds import KINDS, RecordKind
 
 PAYLOAD_TYPE: Final = "application/vnd.comity.record.v1+msgpack"
 SIGNATURE_BYTES_MAX: Final = 4_096
@@ -51,7 +51,7 @@ _encode_parts: Final = msgspec.msgpack.Encoder().encode
 """Writes the parts of a record, whose order and types are fixed, in a quarter of the time that `pack` takes."""
 
 
-class BodyReference(Form, frozen=True):
+class BodyReference(CanonicalStruct, frozen=True):
     """The header's commitment to the body: the digest and length of the body's bytes, salt included."""
 
     form: Literal["clear", "sealed"]
@@ -59,7 +59,7 @@ class BodyReference(Form, frozen=True):
     size: Annotated[int, msgspec.Meta(ge=0, le=BODY_BYTES_MAX)]
 
 
-class Header(Form, frozen=True):
+class Header(CanonicalStruct, frozen=True):
     """The signed part of a record. It has the same form for every kind.
 
     Attributes:
@@ -118,7 +118,7 @@ class SignedRecord:
     header_bytes: bytes
     body_bytes: bytes | None
     signatures: tuple[Signature, ...]
-    kind: Kind = field(repr=False)
+    kind: RecordKind = field(repr=False)
 
     def __hash__(self) -> int:
         return hash(self.id)

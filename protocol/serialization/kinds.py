@@ -19,8 +19,8 @@ from typing import Final, Literal, TypeAlias
 from comity.protocol.bodies import accountability, execution, governance
 from comity.protocol.decision_inputs import vouchers
 from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, BODY_BYTES_MAX, VOTE_BYTES_MAX
-from comity.protocol.pooling.records import Offer, Question
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.pooling.records import Offer, PooledQuery
+from comity.protocol.serialization.encoding import CanonicalStruct
 
 Log: TypeAlias = Literal["governance", "execution"]
 Polarity: TypeAlias = Literal["favourable", "adverse", "neutral", "by_outcome"]
@@ -63,7 +63,7 @@ Trait: TypeAlias = Literal[
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class RecordKind:
     """One row of the table.
 
     Attributes:
@@ -73,7 +73,7 @@ class Kind:
 
     number: int
     name: str
-    form: type[Form]
+    form: type[CanonicalStruct]
     polarity: Polarity
     signer: Signer
     log: Log
@@ -98,7 +98,7 @@ _EXECUTION: Final = range(32, 64)
 def _kind(
     number: int,
     name: str,
-    form: type[Form],
+    form: type[CanonicalStruct],
     polarity: Polarity,
     signer: Signer,
     traits: str = "",
@@ -107,11 +107,11 @@ def _kind(
     depends_on: str = "",
     bytes_max: int = BODY_BYTES_MAX,
     log: Log | None = None,
-) -> Kind:
+) -> RecordKind:
     """A row from lists of words. The adverse outcomes come after a bar."""
     log = log or ("execution" if number in _EXECUTION else "governance")
     good, _, bad = outcomes.partition("|")
-    return Kind(
+    return RecordKind(
         number=number,
         name=name,
         form=form,
@@ -152,9 +152,9 @@ _TABLE: Final = (
     _kind(15, "reference_values", governance.ReferenceValues, "favourable", "organization",
           "submitted signed_again revocable"),
     _kind(16, "endorsement", governance.Endorsement, "favourable", "any", "submitted revocable"),
-    _kind(17, "recognised_epoch", vouchers.RecognisedEpoch, "adverse", "node"),
+    _kind(17, "recognised_epoch", vouchers.RecognizedEpoch, "adverse", "node"),
     _kind(18, "offer", Offer, "neutral", "node", "shown revocable"),
-    _kind(19, "question", Question, "neutral", "node", "shown read_later", depends_on="credential"),
+    _kind(19, "question", PooledQuery, "neutral", "node", "shown read_later", depends_on="credential"),
     # Execution
     _kind(32, "intent", execution.Intent, "favourable", "node", "shown revocable"),
     _kind(33, "observation", execution.Observation, "by_outcome", "any",
@@ -167,14 +167,14 @@ _TABLE: Final = (
     _kind(36, "appraisal", execution.Appraisal, "by_outcome", "node",
           outcomes="affirming none | warning contraindicated", depends_on="attestation endorsements"),
     _kind(37, "challenge", execution.Challenge, "favourable", "node"),
-    _kind(38, "ask", execution.Ask, "neutral", "node",
+    _kind(38, "ask", execution.VoteRequest, "neutral", "node",
           depends_on="intent relied", bytes_max=ASK_BODY_BYTES_MAX),
     _kind(39, "vote", execution.Vote, "neutral", "node",
           "shown", depends_on="intent ask adverse", bytes_max=VOTE_BYTES_MAX),
     _kind(40, "permit", execution.Permit, "favourable", "node", "shown", depends_on="intent ask votes"),
     _kind(41, "refusal", execution.Refusal, "neutral", "node", "shown", depends_on="intent ask votes"),
     _kind(42, "start", execution.Start, "neutral", "node", depends_on="intent permit"),
-    _kind(43, "actuation", execution.Actuation, "by_outcome", "node",
+    _kind(43, "actuation", execution.MaterializationRecord, "by_outcome", "node",
           "shown never_pruned", outcomes="staged promoted | rolled_back quarantined",
           depends_on="intent permit start inputs transitions attestation", bytes_max=ACTUATION_BYTES_MAX),
     _kind(44, "verification", execution.Verification, "by_outcome", "any",
@@ -187,8 +187,8 @@ _TABLE: Final = (
     # Accountability
     _kind(64, "checkpoint", accountability.Checkpoint, "neutral", "node"),
     _kind(65, "cosignature", accountability.Cosignature, "neutral", "node", depends_on="checkpoint"),
-    _kind(66, "misbehaviour", accountability.Misbehaviour, "adverse", "node", "shown logged"),
-    _kind(67, "erased", accountability.Erased, "neutral", "organization"),
+    _kind(66, "misbehaviour", accountability.MisbehaviorProof, "adverse", "node", "shown logged"),
+    _kind(67, "erased", accountability.ErasureRecord, "neutral", "organization"),
 )  # fmt: skip
 
 KINDS: Final = MappingProxyType({kind.name: kind for kind in _TABLE})

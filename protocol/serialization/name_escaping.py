@@ -86,15 +86,15 @@ class AssetName(msgspec.Struct, frozen=True):
         return self.path if self.member == own else self.id
 
 
-class AssetSlot(NamedTuple):
+class AssetPartitionKey(NamedTuple):
     """An asset and one of its partitions, as a form or a record names them. An empty partition is the whole asset."""
 
     asset: str
     partition: str
 
-    def without_member(self) -> AssetSlot:
+    def without_member(self) -> AssetPartitionKey:
         """The slot as its writer names it. `asset` must be an id."""
-        return AssetSlot(AssetName.of_id(self.asset).path, self.partition)
+        return AssetPartitionKey(AssetName.of_id(self.asset).path, self.partition)
 
 
 def has_member(text: str, domains: Container[str] | None = None) -> bool:

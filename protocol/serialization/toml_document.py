@@ -32,7 +32,7 @@ import msgspec
 
 from comity.protocol.errors import ConfigError, DecodeError
 
-Key: TypeAlias = tuple[str | int, ...]
+KeyPath: TypeAlias = tuple[str | int, ...]
 """Names of tables and keys, and indices in arrays of tables, from the top."""
 T = TypeVar("T")
 
@@ -93,10 +93,10 @@ class Field:
     required: bool = False
 
 
-class MisfitError(ConfigError):
+class InconsistentConfigError(ConfigError):
     """Parts of a file contradict each other. `key` is the part that is wrong."""
 
-    def __init__(self, key: Key, problem: str) -> None:
+    def __init__(self, key: KeyPath, problem: str) -> None:
         super().__init__(f"{'.'.join(map(str, key))}: {problem}")
         self.key = key
         self.problem = problem
@@ -110,24 +110,24 @@ class TomlDocument:
     text: str
     values: dict[str, Any]
 
-    def place(self, key: Key) -> str:
+    def place(self, key: KeyPath) -> str:
         """The place of a key, as errors begin: `coalition.toml:12: members[1].keys`."""
         line = self.line_of(key)
         return f"{self.source}{'' if line is None else f':{line}'}: {self.written(key)}"
 
-    def error(self, key: Key, problem: str) -> ConfigError:
+    def error(self, key: KeyPath, problem: str) -> ConfigError:
         """An error that names file, line and key."""
         return ConfigError(f"{self.place(key)}: {problem}")
 
-    def unknown(self, key: Key, known: Sequence[str]) -> ConfigError:
+    def unknown(self, key: KeyPath, known: Sequence[str]) -> ConfigError:
         """The error for a key that has no meaning. It suggests the most similar key."""
         return self.error(key, f"unknown key; {nearest(str(key[-1]), known)}")
 
-    def unknown_value(self, key: Key, what: str, name: str, known: Sequence[str]) -> ConfigError:
+    def unknown_value(self, key: KeyPath, what: str, name: str, known: Sequence[str]) -> ConfigError:
         """The error for a value that names nothing. It suggests the most similar name."""
         return self.error(key, f"unknown {what} {name}; {nearest(name, known)}")
 
-    def written(self, key: Key) -> str:
+    def written(self, key: KeyPath) -> str:
         """A key as people read it: `members[1].nodes[0].key`."""
         parts = (f"[{part}]" if isinstance(part, int) else f".{part:.{_SHOWN_MAX}}" for part in key)
         return "".join(parts).removeprefix(".")
@@ -145,7 +145,7 @@ class TomlDocument:
         if kinds and wanted not in kinds:
             raise ConfigError(f"{self.source}: expected {wanted}, but this is {kinds[0]}.")
 
-    def read(self, form: Any, key: Key = (), value: Any = None) -> Any:
+    def read(self, form: Any, key: KeyPath = (), value: Any = None) -> Any:
         """Read a value, and everything in it, by its type.
 
         Args:
@@ -180,20 +180,20 @@ class TomlDocument:
         except (ValueError, DecodeError) as exc:
             raise self.error(key, _value_problem(exc, value, how.wanted, get_args(parts[0]))) from exc
 
-    def _table(self, fields: Mapping[str, Field], key: Key, value: Any) -> dict[str, Any]:
+    def _table(self, fields: Mapping[str, Field], key: KeyPath, value: Any) -> dict[str, Any]:
         table = self._names(key, value)
         known = {name: part for name, part in table.items() if name in fields}
         read = {name: self.read(fields[name].form, (*key, name), part) for name, part in known.items()}
         self._require_known(fields, key, table, {})
         return read
 
-    def _names(self, key: Key, value: Any) -> dict[str, Any]:
+    def _names(self, key: KeyPath, value: Any) -> dict[str, Any]:
         if not isinstance(value, dict):
             raise self.error(key, "expected a table")
         return cast("dict[str, Any]", value)
 
     def _require_known(
-        self, fields: Mapping[str, Field], key: Key, table: Mapping[str, Any], wanted: Mapping[str, str]
+        self, fields: Mapping[str, Field], key: KeyPath, table: Mapping[str, Any], wanted: Mapping[str, str]
     ) -> None:
         """Check that a table has all required keys and no unknown one."""
         for name in table:
@@ -221,7 +221,7 @@ class TomlDocument:
             raise self._misfit((), self.values, form, wanted, str(exc)) from exc
 
     def _misfit(
-        self, key: Key, value: Any, form: Any, wanted: Mapping[str, str], problem: str
+        self, key: KeyPath, value: Any, form: Any, wanted: Mapping[str, str], problem: str
     ) -> ConfigError:
         """The error for the innermost part of a value that does not fit."""
         forms = get_args(form) if get_origin(form) in (Union, UnionType) else (form,)
@@ -243,7 +243,7 @@ class TomlDocument:
         """The lines of all table headers."""
         return [line for line, statement in _statements(self.text) if statement.lstrip().startswith("[")]
 
-    def line_of(self, key: Key) -> int | None:
+    def line_of(self, key: KeyPath) -> int | None:
         """The line of a key, or of the table that it would be in. None if that is the top of the file."""
         whole, begun = _lines(self.text)
         if key in begun:
@@ -270,7 +270,7 @@ def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
         raise ConfigError(_syntax_problem(str(exc), decoded, source)) from exc
 
 
-def with_value(document: TomlDocument, key: str | Key, value: str) -> str:
+def with_value(document: TomlDocument, key: str | KeyPath, value: str) -> str:
     """The text of a document in which a key has another value, given in TOML. All comments stay.
 
     A key below the top has to be there already, in a line of its own.
@@ -290,7 +290,7 @@ def with_value(document: TomlDocument, key: str | Key, value: str) -> str:
     return "\n".join([*above, f"{key} = {value}{rest}"])
 
 
-def with_items(document: TomlDocument, key: Key, items: Sequence[str]) -> str:
+def with_items(document: TomlDocument, key: KeyPath, items: Sequence[str]) -> str:
     """The text of a document in which an array or an inline table has further items, given in TOML.
 
     An array gets a line for each, so that a diff shows each. Raises: ConfigError: the value is a table with a header.
@@ -363,10 +363,10 @@ def _syntax_problem(problem: str, text: str, source: str) -> str:
 
 
 @lru_cache(maxsize=1)
-def _lines(text: str) -> tuple[dict[Key, int], dict[Key, int]]:
+def _lines(text: str) -> tuple[dict[KeyPath, int], dict[KeyPath, int]]:
     """The first line of each place, and the first line of each key that a place is or lies in."""
-    whole: dict[Key, int] = {}
-    begun: dict[Key, int] = {}
+    whole: dict[KeyPath, int] = {}
+    begun: dict[KeyPath, int] = {}
     for line, place in _places(text):
         whole.setdefault(place, line)
         for end in range(1, len(place) + 1):
@@ -375,10 +375,10 @@ def _lines(text: str) -> tuple[dict[Key, int], dict[Key, int]]:
     return whole, begun
 
 
-def _places(text: str) -> Iterator[tuple[int, Key]]:
+def _places(text: str) -> Iterator[tuple[int, KeyPath]]:
     """The lines of every table header, and of every key that is not inside of a value."""
-    counts: dict[Key, int] = {}
-    table: Key = ()
+    counts: dict[KeyPath, int] = {}
+    table: KeyPath = ()
     for line, statement in _statements(text):
         names = _names(statement)
         if statement.lstrip().startswith("["):
@@ -409,7 +409,7 @@ def _statements(text: str) -> Iterator[tuple[int, str]]:
 
 
 @lru_cache(maxsize=1_024)
-def _names(statement: str) -> Key:
+def _names(statement: str) -> KeyPath:
     """The parts of a dotted key, read by the TOML reader itself. A comment has none."""
     value: Any = tomllib.loads(statement)
     names: list[str] = []
@@ -422,9 +422,9 @@ def _names(statement: str) -> Key:
     return tuple(names)
 
 
-def _with_indices(names: Key, counts: dict[Key, int]) -> Key:
+def _with_indices(names: KeyPath, counts: dict[KeyPath, int]) -> KeyPath:
     """Names with the index of the last element of each array of tables."""
-    key: Key = ()
+    key: KeyPath = ()
     for name in names:
         key = (*key, name)
         if key in counts:

@@ -77,12 +77,12 @@ def digest_of(value: object) -> bytes:
     return bytes.fromhex(value)
 
 
-class _WrittenKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _TomlPublicKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     suite: str
     public: Annotated[str, msgspec.Meta(pattern=r"^(?:\s*[0-9A-Fa-f]{2})+\s*\Z")]
 
 
 def key_of(value: object) -> PublicKey:
     """The public key that a table writes as `KEY` shows it. Raises `ValueError` for any other value."""
-    written = msgspec.convert(value, _WrittenKey)
+    written = msgspec.convert(value, _TomlPublicKey)
     return msgspec.convert({"suite": written.suite, "value": bytes.fromhex(written.public)}, PublicKey)

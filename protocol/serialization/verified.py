@@ -13,7 +13,7 @@ from comity.protocol.bodies.execution import Permit, Refusal
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.body_decoding import B, B_co, DecodedRecord
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 
 Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"]
 
@@ -51,7 +51,7 @@ class VerifiedRecord(DecodedRecord[B_co]):
         return self
 
 
-AnyRecord: TypeAlias = VerifiedRecord[Form]
+AnyRecord: TypeAlias = VerifiedRecord[CanonicalStruct]
 """A verified record of whatever kind."""
 Decision: TypeAlias = VerifiedRecord[Permit | Refusal]
 

@@ -22,7 +22,7 @@ from typing import Any
 import duckdb
 
 from benches.figures import figure, lines, machine
-from comity.node.client import ActuationForm, NodeClient, OutputForm, StartForm, StepForm
+from comity.node.client import MaterializationRequest, NodeClient, OutputSpec, StartRequest, StepRequest
 from comity.node.dev.processes import comity_words, end_processes, environment, start_process
 from comity.node.node_dir.config import read_config, write_config
 from comity.protocol.serialization.identifiers import sha256
@@ -73,14 +73,14 @@ def found_coalition(member: Organization) -> None:
 def make_table(member: Organization, rows: int) -> Path:
     """Make a version of `visits`, in a file as Comity's IO manager keeps it."""
     client = NodeClient.of_home(member.home)
-    step = StepForm("dagster", "run", "step", "job", DIGEST, [OutputForm("visits", "", COLUMNS)], [])
+    step = StepRequest("dagster", "run", "step", "job", DIGEST, [OutputSpec("visits", "", COLUMNS)], [])
     intent = client.submit_step(replace(step, purpose="study", context=CONTEXT, wait_s=10.0)).intent
-    start = client.start(StartForm(intent, "visits")).start
+    start = client.start(StartRequest(intent, "visits")).start
     path = AssetFolder(member.home / "data", shared=False).path(["visits"], "", "parquet")
     path.parent.mkdir(parents=True, exist_ok=True)
     duckdb.sql(TABLE.format(rows=rows)).write_parquet(str(path))
     data = path.read_bytes()
-    form = ActuationForm(intent, start, "visits", sha256(data).hex(), len(data), "parquet")
+    form = MaterializationRequest(intent, start, "visits", sha256(data).hex(), len(data), "parquet")
     actuation = client.actuate(replace(form, rows=rows, columns=COLUMNS))
     path.with_name(f"{path.name}.comity").write_bytes(base64.b64decode(actuation.sidecar))
     return path

@@ -25,7 +25,7 @@ from comity.attestation.evidence import byte_readers, certificates, nitro, tdx_c
 from comity.attestation.evidence.signatures import EcKey, RsaKey
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.decision_inputs.evidence import Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
 T, NONCE = 1_750_400_000, bytes(range(32))
 HASHES = {256: hashes.SHA256(), 384: hashes.SHA384()}
@@ -33,7 +33,7 @@ CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1()}
 CACHES = (certificates.read_file, certificates._signed, byte_readers.dotted, tdx_collateral._read)  # noqa: SLF001
 
 
-def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, VerifierContext]]:
+def cases(vectors: Path) -> dict[Hardware, tuple[HardwareEvidence, VerifierContext]]:
     root = made_tpm.ROOT
     by_kind = {
         "tpm2": (
@@ -53,16 +53,16 @@ def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, VerifierContext]]:
         read("nitro/attestation_2.bin"),
     )
     return by_kind | {
-        "snp": (Quoted(read("snp/milan2_report.bin"), (read("snp/milan2_vcek.der"),)), amd),
+        "snp": (HardwareEvidence(read("snp/milan2_report.bin"), (read("snp/milan2_vcek.der"),)), amd),
         "snp_vtpm": (
-            Quoted(read("azure_snp_vtpm/evidence_v1.json")),
+            HardwareEvidence(read("azure_snp_vtpm/evidence_v1.json")),
             VerifierContext(1_790_000_000, None, amd.endorsements),
         ),
         "tdx": (
-            Quoted(read("tdx/dcap_quote.dat")),
+            HardwareEvidence(read("tdx/dcap_quote.dat")),
             VerifierContext(T, None, (read("tdx/dcap_quote_collateral.json"),)),
         ),
-        "nitro": (Quoted(document), VerifierContext(nitro.timestamp(document))),
+        "nitro": (HardwareEvidence(document), VerifierContext(nitro.timestamp(document))),
     }
 
 

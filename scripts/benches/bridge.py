@@ -33,7 +33,7 @@ from benches import bridge_launched, bridge_local, bridge_shapes
 from benches.coalition import names, rules
 from benches.figures import figure, lines, machine
 from comity.node.client import NodeClient, NodeError
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.limits import START_MARGIN_S
 from houses import draft, hand_of, join, make_member, short_folder, sign
@@ -93,7 +93,7 @@ class Coalition:
         process.terminate()
         process.wait(timeout=READY_S)
 
-    def _launched(self, home: Home) -> subprocess.Popen[str]:
+    def _launched(self, home: NodeDirectory) -> subprocess.Popen[str]:
         program = str(Path(sys.executable).with_name("comity"))
         with (self._place / f"{home.path.name}.log").open("a") as log:
             return subprocess.Popen(
@@ -109,7 +109,7 @@ class Coalition:
         if '"ready"' not in line:
             raise SystemExit(f"a node is not ready: {line}")
 
-    def _until_votes(self, home: Home) -> None:
+    def _until_votes(self, home: NodeDirectory) -> None:
         self._until(lambda status: status["reachable"] == len(self.homes), home, "is not connected")
         self._until(lambda status: status["now"] > status["started"] + START_MARGIN_S, home, "does not vote")
 
@@ -118,13 +118,13 @@ class Coalition:
         """The processes of the nodes, in the order of `homes`."""
         return [process.pid for process in self._processes]
 
-    def equip(self, home: Home) -> None:
+    def equip(self, home: NodeDirectory) -> None:
         """Publish the credential under which the node requests automated work."""
         wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
         record, _ = sign_credential(hand_of(home), wish)
         NodeClient.of_home(home.path, "operator").submit_record(record.encoded())
 
-    def _until(self, holds: Callable[[Any], bool], home: Home, what: str) -> None:
+    def _until(self, holds: Callable[[Any], bool], home: NodeDirectory, what: str) -> None:
         deadline = time.monotonic() + READY_S
         while time.monotonic() < deadline:
             try:

@@ -17,7 +17,7 @@ from typing import Any
 import dagster as dg
 from dagster._core.instance import InstanceRef
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from dagster_service import Service, service
 
 DEFINITIONS = """
@@ -34,7 +34,9 @@ GOVERN
 """
 
 
-def measure(place: Path, home: Home, rounds: int, progress: Callable[[str], None]) -> dict[str, list[float]]:
+def measure(
+    place: Path, home: NodeDirectory, rounds: int, progress: Callable[[str], None]
+) -> dict[str, list[float]]:
     """Seconds from the queue to the success of runs that make one small asset each."""
     times: dict[str, list[float]] = defaultdict(list)
     with ExitStack() as stack:
@@ -51,7 +53,7 @@ def measure(place: Path, home: Home, rounds: int, progress: Callable[[str], None
     return dict(times)
 
 
-def _serving(place: Path, home: Home, kind: str) -> Any:
+def _serving(place: Path, home: NodeDirectory, kind: str) -> Any:
     place.mkdir()
     file = place / "definitions.py"
     governed = kind == "governed"

@@ -9,7 +9,13 @@ import time
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.protocol.bodies.execution import CodeReference, Intent, Item, ItemClass, RunReference
+from comity.protocol.bodies.execution import (
+    CodeReference,
+    Intent,
+    OutputPartition,
+    PartitionGroup,
+    RunReference,
+)
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from world import START as WORLD_START
@@ -107,9 +113,9 @@ def intent(world: World, member: str, leaf: bytes, number: int, label: str) -> S
         code=CodeReference(digest=sha256(f"code {label} {number}".encode())),
         run=RunReference("bench", f"{label}-{number}", "step", "job"),
         classes=(
-            ItemClass(
+            PartitionGroup(
                 asset=f"{member}/plain/{label}-{number}",
-                items=(Item(generation=1),),
+                items=(OutputPartition(generation=1),),
                 columns=COLUMNS,
                 reversible=True,
             ),

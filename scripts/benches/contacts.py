@@ -11,9 +11,9 @@ import duckdb
 import pyarrow as pa
 
 from benches.figures import figure, lines, machine
-from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.contact_search import contacts_in
-from comity.steps.tables.contact_values import ContactSearch
+from comity.steps.tables.contact_values import PiiScanner
 
 PROSE = "'The parcel ' || n || ' came late, and the customer asked for a refund on 2024-05-17. '"
 ORDER = "(4000000000000000 + hash(n) % 1000000000000000)"
@@ -34,7 +34,7 @@ HARMLESS = ["help@shop.example"]
 
 
 def in_memory(column: pa.ChunkedArray) -> object:
-    search = ContactSearch(HARMLESS)
+    search = PiiScanner(HARMLESS)
     search.add(column)
     return search.findings()
 
@@ -45,7 +45,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="how often each is measured, by turns")
     parser.add_argument("--rows", type=int, default=1_000_000, help="the rows of the column")
     options = parser.parse_args()
-    load, taken, engine = os.getloadavg()[0], dict[str, list[float]](), DuckDB(duckdb.connect())
+    load, taken, engine = os.getloadavg()[0], dict[str, list[float]](), DuckDBEngine(duckdb.connect())
     for name, text in COLUMNS.items():
         engine.run(f"create or replace table t as select {text} as c from range({options.rows}) r(n)")  # noqa: S608
         column = pa.table(engine.connection.table("t")).column(0)

@@ -18,7 +18,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Final
 
-from comity.node.client import OutputForm
+from comity.node.client import OutputSpec
 from command_line import comity
 from houses import short_folder
 from organizations import Organization
@@ -77,7 +77,7 @@ def founded() -> Generator[dict[str, Member]]:
 def decide(home: Path, coalition: str, partitions: int = 1) -> float:
     """Send one step to a node. Returns the time until it is permitted."""
     member, asset = Member("", home), f"{coalition}/a{uuid.uuid4().hex}"
-    outputs = [OutputForm(asset, f"p{number}") for number in range(partitions)]
+    outputs = [OutputSpec(asset, f"p{number}") for number in range(partitions)]
     form = member.form(outputs, run=uuid.uuid4().hex, wait_s=60.0)
     began = time.perf_counter()
     answer = member.bridge.submit_step(form)

@@ -23,12 +23,12 @@ from benches.coalition import build, chains, intent, names
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Peer
 from comity.node.clock import SystemClock
-from comity.node.core.identity import Identity
-from comity.node.core.service import Service
-from comity.node.core.worker_thread import Worker
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.service import CoalitionService
+from comity.node.core.worker_thread import WorkerThread
 from comity.node.store.queries import Store
-from comity.node.telemetry.instrumented_core import WatchedCore
-from comity.node.telemetry.instrumented_transport import WatchedTransport, watched_handler
+from comity.node.telemetry.instrumented_core import InstrumentedCore
+from comity.node.telemetry.instrumented_transport import InstrumentedTransport, watched_handler
 from comity.node.telemetry.metrics import Metrics
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
@@ -50,11 +50,11 @@ class BenchNode:
         self.world = build(members)
         self.leaves: dict[str, list[bytes]] = {}
         organization = self.world[self.name]
-        identity = Identity(self.name, f"spiffe://{self.name}/node/n1", organization.node)
+        identity = NodeIdentity(self.name, f"spiffe://{self.name}/node/n1", organization.node)
         store = Store(directory / f"{index}.sqlite3")
         metrics = Metrics()
         store.committed = metrics.commit_seconds.observe
-        self.core = WatchedCore(
+        self.core = InstrumentedCore(
             metrics, identity, store, SystemClock(), ENGINES, (organization.epoch,), callbacks=DENY_ALL
         )
         self.core.admit(self.world.common)
@@ -62,12 +62,12 @@ class BenchNode:
         self.leaves[self.names[0]] = leaves
         self.core.admit(records)
         self.core.drain()
-        self.worker = Worker("judgement", metrics.call_seconds.observe)
-        self.service = Service(self.core, self.worker)
+        self.worker = WorkerThread("judgement", metrics.call_seconds.observe)
+        self.service = CoalitionService(self.core, self.worker)
         self.answer = watched_handler(self.service.handle_request, metrics)
         seed = sha256(f"seed {self.name}".encode())
         roads = Libp2pTransport(seed, ["/ip4/127.0.0.1/tcp/0"], self.handle, Random(index), security="noise")
-        self.transport = WatchedTransport(roads, metrics)
+        self.transport = InstrumentedTransport(roads, metrics)
         self.taken = 0
 
     async def handle(self, peer: str, payload: bytes) -> bytes:
@@ -121,12 +121,14 @@ class BenchNode:
 
     def sizes(self) -> tuple[int, int]:
         """The sizes in bytes of the ask frame and the vote frame that were sent last."""
-        from comity.protocol.exchange.frames import AskFrame, VoteFrame, encode_frame
+        from comity.protocol.exchange.frames import VoteFrame, VoteRequestFrame, encode_frame
 
         tracked = self.core.requester.tracked_intents()[-1]
         if tracked.ask is None:
             raise SystemExit("nothing was asked")
-        ask = AskFrame(ask=tracked.ask.record.encoded(), records=tuple(r.encoded() for r in tracked.attached))
+        ask = VoteRequestFrame(
+            ask=tracked.ask.record.encoded(), records=tuple(r.encoded() for r in tracked.attached)
+        )
         vote = next(iter(tracked.votes.values()))
         return len(encode_frame(ask)), len(encode_frame(VoteFrame(vote=vote.record.encoded())))
 

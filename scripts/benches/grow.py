@@ -17,15 +17,15 @@ from typing import Any, Final
 from benches.bridge import Coalition
 from benches.figures import figure, lines, machine
 from benches.past import add_past, store_of
-from comity.node.client import ContextForm, NodeClient, OutputForm, StepForm
+from comity.node.client import NodeClient, OutputSpec, StepMeasurement, StepRequest
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.lifecycle.step_lifecycle import Course
-from comity.steps.node_access.retrying_client import PatientClient
-from comity.steps.storage.interfaces import MeasuredVersion, Slot
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
 from houses import short_folder
 
 DIGEST: Final = sha256(b"code").hex()
-CONTEXT: Final = ContextForm("cpython", "linux", DIGEST, 3, DIGEST, 1)
+CONTEXT: Final = StepMeasurement("cpython", "linux", DIGEST, 3, DIGEST, 1)
 DECIDED_S: Final = 300.0
 STARTS: Final = 7
 WARM: Final = 20
@@ -56,8 +56,8 @@ def process_mb(pid: int) -> float:
 
 def decide_and_make(client: NodeClient, asset: str, run: str) -> None:
     """Have one small step decided, and record its version."""
-    outputs = [OutputForm(asset, media_type="text/csv")]
-    form = StepForm(
+    outputs = [OutputSpec(asset, media_type="text/csv")]
+    form = StepRequest(
         *("dagster", run, "step", "bench", DIGEST, outputs),
         purpose="survival_study",
         context=CONTEXT,
@@ -66,9 +66,9 @@ def decide_and_make(client: NodeClient, asset: str, run: str) -> None:
     answer = client.submit_step(form)
     if answer.outcome != "execute":
         raise SystemExit(f"not permitted: {answer.causes}")
-    course = Course(PatientClient(client, DECIDED_S), form, answer)
+    course = StepLifecycle(RetryingClient(client, DECIDED_S), form, answer)
     course.start(answer.outputs, has_read=False)
-    course.record_kept({Slot((asset,)): MeasuredVersion(DIGEST, 1, "text/csv", 1, ())})
+    course.record_kept({AssetPartition((asset,)): MeasuredVersion(DIGEST, 1, "text/csv", 1, ())})
 
 
 def measure(coalition: Coalition, size: int, rounds: int) -> dict[str, list[float]]:

@@ -29,10 +29,10 @@ from benches.lineage import took
 from comity.attestation.bundles.exporting import export_bundle, records_behind
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.state_machines.supporting_records import certificate_records
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.vouchers import ToVouch, origin_of, stands_for
+from comity.protocol.decision_inputs.vouchers import VoucherCandidate, origin_of, stands_for
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import MEMBERS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
@@ -170,7 +170,9 @@ class Hierarchy:
         """The size of the result's bundle, and the CPU seconds to verify it from the top's roots alone."""
         top, seconds = self.top, list[float]()
         holdings = top.world[top.first].holdings
-        for actuation in holdings.get_all(_body(top, top.pooled.id, Actuation).inputs, Actuation):
+        for actuation in holdings.get_all(
+            _body(top, top.pooled.id, MaterializationRecord).inputs, MaterializationRecord
+        ):
             behind = records_behind([actuation.id], top.world[actuation.member].holdings)
             holdings.admit(held.record for held in behind.values())
         data = export_bundle([top.pooled.id], holdings).encoded()
@@ -195,7 +197,7 @@ def _made(coalition: Coalition, intent: SignedRecord) -> SignedRecord:
     return actuation
 
 
-def _carry(lower: Coalition, upper: Coalition, wanted: ToVouch) -> None:
+def _carry(lower: Coalition, upper: Coalition, wanted: VoucherCandidate) -> None:
     """A round of a carrier, repeated until no voucher is due."""
     network, carrier = lower.network, Border(lower.world, upper.world, lower.first).carrier
     for _ in range(TRIES_MAX):
@@ -225,7 +227,9 @@ def _body(coalition: Coalition, record: bytes, form: Any) -> Any:
 def _owners(coalition: Coalition) -> Iterator[str]:
     """The owners of a pooled result. A stand-in counts for the owners of the result that has crossed under its name."""
     holdings = coalition.world[coalition.first].holdings
-    inputs = holdings.get_all(_body(coalition, coalition.pooled.id, Actuation).inputs, Actuation)
+    inputs = holdings.get_all(
+        _body(coalition, coalition.pooled.id, MaterializationRecord).inputs, MaterializationRecord
+    )
     groups = (
         group for actuation in inputs for group in _body(coalition, actuation.body.intent, Intent).classes
     )

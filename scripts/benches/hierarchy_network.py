@@ -22,20 +22,20 @@ from comity.attestation.policy import engine
 from comity.attestation.state_machines.requester import (
     Event,
     IntentFiled,
-    StoreOwn,
+    StoreOwnRecords,
     VoteArrived,
     VoterAbstained,
 )
 from comity.attestation.state_machines.tracked_intent import TrackedIntent
-from comity.attestation.state_machines.voter import AskArrived, StoreRecords, StoreVote
+from comity.attestation.state_machines.voter import StoreRecords, StoreVote, VoteRequestArrived
 from comity.attestation.state_machines.voucher_planning import PendingVoucher
 from comity.protocol.exchange.frames import (
-    Answer,
-    AskFrame,
-    AskVoucherFrame,
     DeclineFrame,
+    PeerResponse,
     RecordsFrame,
     VoteFrame,
+    VoteRequestFrame,
+    VoucherRequestFrame,
     encode_frame,
 )
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
@@ -105,15 +105,15 @@ class Network(Simulation):
             self.cost.stored[name] += 0 if (name, record.id) in self._kept else len(record.encoded())
             self._kept.add((name, record.id))
 
-    def handle(self, name: str, event: Event | AskArrived) -> tuple[object, ...]:
+    def handle(self, name: str, event: Event | VoteRequestArrived) -> tuple[object, ...]:
         with self.work(name):
-            if isinstance(event, AskArrived):
-                event = AskArrived(*_anew([event.ask]), _anew(event.attached))
+            if isinstance(event, VoteRequestArrived):
+                event = VoteRequestArrived(*_anew([event.ask]), _anew(event.attached))
             elif isinstance(event, VoteArrived):
                 event = VoteArrived(event.ask, *_anew([event.vote]))
             effects = super().handle(name, event)
         for effect in effects:
-            if isinstance(effect, StoreOwn | StoreRecords | StoreVote):
+            if isinstance(effect, StoreOwnRecords | StoreRecords | StoreVote):
                 self.keep(name, [effect.vote] if isinstance(effect, StoreVote) else effect.records)
         return effects
 
@@ -127,8 +127,8 @@ class Network(Simulation):
     def _count(self, source: str, message: Any) -> None:
         began = time.process_time()
         match message:
-            case AskArrived(ask, attached):
-                message = AskFrame(ask.encoded(), tuple(record.encoded() for record in attached))
+            case VoteRequestArrived(ask, attached):
+                message = VoteRequestFrame(ask.encoded(), tuple(record.encoded() for record in attached))
             case VoteArrived(_, vote):
                 message = VoteFrame(vote.encoded())
             case VoterAbstained():
@@ -165,14 +165,14 @@ class Network(Simulation):
         """Ask all members for their words, as a carrier's node does, and wait for the answers."""
         carrier = collection.request.statement.carrier
 
-        def ask(member: str, request: AskVoucherFrame) -> None:
+        def ask(member: str, request: VoucherRequestFrame) -> None:
             self.send(carrier, member, lambda: answer(member, request), request)
 
-        def answer(member: str, request: AskVoucherFrame) -> None:
+        def answer(member: str, request: VoucherRequestFrame) -> None:
             if (reply := self._answer(member, request)) is not None:
                 self.send(member, carrier, lambda: take(member, reply), reply)
 
-        def take(member: str, reply: Answer) -> None:
+        def take(member: str, reply: PeerResponse) -> None:
             with self.work(carrier):
                 again = None if collection.is_complete else collection.take(member, reply)
             if again is not None:
@@ -182,7 +182,7 @@ class Network(Simulation):
             ask(name, collection.request)
         self.run(self.now + WAIT_S)
 
-    def _answer(self, member: str, request: AskVoucherFrame) -> Answer | None:
+    def _answer(self, member: str, request: VoucherRequestFrame) -> PeerResponse | None:
         match self.lies.get(member):
             case "mute":
                 return None

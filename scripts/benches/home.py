@@ -14,7 +14,7 @@ import statistics
 import time
 
 from benches.figures import figure, lines, machine
-from comity.node.client import InputForm, NodeClient, OutputForm, StepForm
+from comity.node.client import InputSpec, NodeClient, OutputSpec, StepRequest
 from organizations import CONTEXT, DIGEST, Organization, founded_organizations
 from studies import BASE, policy
 
@@ -34,10 +34,10 @@ def found_own(member: Organization, text: str) -> None:
     member.comity("credential", "issue", *automation, "--class", "data-steward", "--coalition", "own")
 
 
-def timed(client: NodeClient, asset: str, inputs: list[InputForm], outcome: str) -> float:
+def timed(client: NodeClient, asset: str, inputs: list[InputSpec], outcome: str) -> float:
     """Seconds until a step has its answer."""
-    outputs = [OutputForm(asset, media_type="text/csv")]
-    form = StepForm(
+    outputs = [OutputSpec(asset, media_type="text/csv")]
+    form = StepRequest(
         "dagster",
         asset,
         "step",
@@ -69,7 +69,7 @@ def main() -> None:
         own.make(own.step("inside/patients"))
         for partner in partners:
             partner.kill()
-        client, read = NodeClient.of_home(own.home), [InputForm("inside/patients")]
+        client, read = NodeClient.of_home(own.home), [InputSpec("inside/patients")]
         pairs = [
             (timed(client, f"inside/made-{n}", read, "execute"), timed(client, "free", [], "ungoverned"))
             for n in range(WARMING + options.rounds)

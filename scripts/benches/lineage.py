@@ -24,7 +24,7 @@ import nacl.bindings
 from benches.coalition import COLUMNS, build, names
 from benches.figures import figure, lines, machine
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.bundles.offline import Report, verify_bundle
+from comity.attestation.bundles.offline import BundleReport, verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.protocol.bodies.governance import Credential, Epoch, NodeCertificate
 from comity.protocol.decision_inputs.editions import Edition
@@ -102,7 +102,7 @@ def took(work: Callable[[], Any]) -> float:
     return time.process_time() - began
 
 
-def measure(layers: int, rounds: int) -> tuple[dict[str, list[float]], Report, int, int]:
+def measure(layers: int, rounds: int) -> tuple[dict[str, list[float]], BundleReport, int, int]:
     """CPU seconds for the whole bundle, by turns: bare signatures, `signed`, `re-judged`."""
     data, roots, bundle = pipeline(layers)
     signed = signed_bytes(bundle)

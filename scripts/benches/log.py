@@ -35,10 +35,10 @@ from comity.node.client import NodeClient
 from comity.node.clock import DAY_S, HOUR_S
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.keystore import load_seed
-from comity.node.node_dir.node_directory import NODE_KEY, Home
+from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
 from comity.node.store.log_tree import LogTree
 from comity.node.store.queries import Store
-from comity.node.store.state_rows import KeptCheckpoint
+from comity.node.store.state_rows import CheckpointRow
 from comity.node.store.tables import WITH_LOG
 from comity.protocol.serialization.toml_values import date_of
 from houses import short_folder
@@ -79,7 +79,7 @@ def fill(coalition: Coalition, size: int) -> None:
     add_past([home], 0, decisions, YEAR_S, YEAR_S // decisions)
 
 
-def sign_hours(home: Home) -> None:
+def sign_hours(home: NodeDirectory) -> None:
     """Store the checkpoints that the node would have kept of its past."""
     key = SigningKey.from_seed(load_seed(home.key(NODE_KEY)))
     name, ((origin,),) = (
@@ -96,11 +96,11 @@ def sign_hours(home: Home) -> None:
         for size, at in hours:
             note = sign_note(str(Checkpoint(origin, size, LogTree(store, 0).hash_of(0, size))), origin, key)
             store.save(
-                KeptCheckpoint(origin, size, at, 0, note.with_lines(cosign(note, name, key, at)).encoded())
+                CheckpointRow(origin, size, at, 0, note.with_lines(cosign(note, name, key, at)).encoded())
             )
 
 
-def proofs(home: Home) -> Taken:
+def proofs(home: NodeDirectory) -> Taken:
     """Make and verify proofs at random places, under checkpoints near the end of the log."""
     taken, chance = Taken(inclusion=[], consistency=[]), Random(1)
     with closing(Store(store_of(home))) as store:

@@ -16,7 +16,7 @@ import msgspec
 from comity.attestation.authority.signing import SigningKey, sign_record
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.keystore import load_seed
-from comity.node.node_dir.node_directory import NODE_KEY, Home
+from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head, IntentRow, slot_subject
 from comity.protocol.bodies.execution import RunReference
@@ -48,11 +48,13 @@ class Decision:
     actuation: SignedRecord
 
 
-def store_of(home: Home) -> Path:
+def store_of(home: NodeDirectory) -> Path:
     return read_config(home.config).store_path(home.path)
 
 
-def add_past(homes: Sequence[Home], first: int, last: int, span_s: int = SPAN_S, every_s: int = 1) -> None:
+def add_past(
+    homes: Sequence[NodeDirectory], first: int, last: int, span_s: int = SPAN_S, every_s: int = 1
+) -> None:
     """Add decisions to the store of the first home, whose node has made a decision and is stopped.
 
     Args:
@@ -89,7 +91,7 @@ def add_past(homes: Sequence[Home], first: int, last: int, span_s: int = SPAN_S,
 class _Copying:
     """Signs copies of the newest decision in a store."""
 
-    def __init__(self, store: Store, homes: Sequence[Home], span_s: int, every_s: int) -> None:
+    def __init__(self, store: Store, homes: Sequence[NodeDirectory], span_s: int, every_s: int) -> None:
         self._span_s, self._every_s = span_s, every_s
         self._model = _decision(store)
         self._signers = {

@@ -43,7 +43,7 @@ import duckdb
 
 import comity
 from benches.figures import figure, lines, machine, spread
-from comity.node.client import OutputForm, StepForm
+from comity.node.client import OutputSpec, StepRequest
 from comity.node.dev.processes import end_processes
 from demo_pool.study import WARDS, Study
 from demo_short.terminal import RUNNING, each_runs, require
@@ -194,13 +194,13 @@ def peaks_below(pid: int) -> Iterator[float]:
 
 def decide(study: Study, times: list[float]) -> None:
     run = uuid.uuid4().hex
-    form = StepForm(
+    form = StepRequest(
         "bench",
         run,
         run,
         "job",
         DIGEST,
-        [OutputForm(f"probe/{run}", columns=["value"])],
+        [OutputSpec(f"probe/{run}", columns=["value"])],
         context=CONTEXT,
         wait_s=10.0,
     )

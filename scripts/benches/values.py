@@ -11,7 +11,7 @@ import time
 import pyarrow as pa
 
 from benches.figures import figure, lines, machine
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.steps.enforcement.restriction import restricted
 
@@ -25,7 +25,7 @@ def main() -> None:
     load = os.getloadavg()[0]
     texts = [b"patient-%d" % number for number in range(options.texts)]
     table = pa.table({"id": pa.array(texts).cast(pa.string())})
-    terms, values = [TermForm("pseudonym", {"columns": "id"})], PermitValues({"own": os.urandom(32)})
+    terms, values = [CodedReason("pseudonym", {"columns": "id"})], PermitValues({"own": os.urandom(32)})
     permitted = PermittedOutput(
         "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
     )

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.messages.reason_text import obligation_sentence
-from comity.protocol.bodies.execution import Actuation, Ask, Intent, Permit
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, VoteRequest
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.exchange.bundle import decode_bundle
 from comity.protocol.serialization.body_decoding import decode_body
 
@@ -65,13 +65,13 @@ def read_lineage(bundle: Path) -> Lineage:
     bodies: dict[bytes, Any] = {record_id: decode_body(record) for record_id, record in records.items()}
     versions: dict[bytes, Made] = {}
     for record_id, body in bodies.items():
-        if not isinstance(body, Actuation):
+        if not isinstance(body, MaterializationRecord):
             continue
         permit, intent = bodies[body.permit], bodies[body.intent]
         assert isinstance(permit, Permit)
         assert isinstance(intent, Intent)
         ask = bodies[permit.ask]
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, VoteRequest)
         claim = next(c for c in permit.claims if intent.classes[c.index].asset == body.asset)
         relied = {i: records[i].header for i in ask.relied if i in records}
         state = records[record_id].header.governance
@@ -80,7 +80,7 @@ def read_lineage(bundle: Path) -> Lineage:
             asset=body.asset,
             rows=body.content.rows,
             columns=body.content.columns,
-            mode="execute" if claim.mode is Mode.EXECUTE else "restrict",
+            mode="execute" if claim.mode is OutcomeKind.EXECUTE else "restrict",
             inputs=tuple(i.hex() for i in body.inputs),
             owners=state.owners if state is not None else (),
             intent=body.intent.hex(),

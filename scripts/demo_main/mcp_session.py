@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from comity.node.dev.processes import Child, ProcessEndedError
+from comity.node.dev.processes import ChildProcess, ChildProcessFailedError
 
 ANSWER_S: Final = 300.0
 """Time for one answer. The first extract of a large table takes longest."""
@@ -14,7 +14,7 @@ ANSWER_S: Final = 300.0
 class Session:
     """A session with a running `comity mcp`."""
 
-    def __init__(self, server: Child) -> None:
+    def __init__(self, server: ChildProcess) -> None:
         self._server, self._asked = server, 0
         client = {"name": "comity-scripts", "version": "1"}
         self._ask("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
@@ -31,7 +31,7 @@ class Session:
         while (reply := json.loads(self._server.line(ANSWER_S))).get("id") != self._asked:
             pass
         if "error" in reply:
-            raise ProcessEndedError(f"{self._server.name} returned an error: {reply['error']}")
+            raise ChildProcessFailedError(f"{self._server.name} returned an error: {reply['error']}")
         return reply["result"]
 
     def call(self, tool: str, **arguments: Any) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from comity.node.client import NodeClient, NodeError
-from comity.node.dev.processes import Child, require_ready
+from comity.node.dev.processes import ChildProcess, require_ready
 from demo_main.organizations import STUDY, Organization
 from demo_main.processes import DemoError, Supervisor
 
@@ -36,7 +36,7 @@ class Node:
     def __init__(self, supervisor: Supervisor, organization: Organization) -> None:
         self.organization = organization
         self._supervisor = supervisor
-        self._running: Child | None = None
+        self._running: ChildProcess | None = None
         self._starts = 0
 
     def start(self) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.dev.lifeline import lifeline_command
-from comity.node.dev.processes import Child
+from comity.node.dev.processes import ChildProcess
 from comity.node.launching.dagster_webserver import OrchestratorError, RunState, Webserver
 from comity.protocol.errors import ConfigError
 from demo_main.nodes import until
@@ -57,7 +57,7 @@ class Orchestrator:
         self.port = port
         self._supervisor = supervisor
         self._env = dagster_environment(organization, cast.exchange)
-        self._running: dict[str, Child] = {}
+        self._running: dict[str, ChildProcess] = {}
 
     @property
     def url(self) -> str:

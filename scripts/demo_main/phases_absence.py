@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from comity.node.client import NotPermittedError, StartForm
+from comity.node.client import NotPermittedError, StartRequest
 from demo_main.nodes import MEET_S, until
 from demo_main.phases_work import as_agent, require_made, spelled
 from demo_main.processes import DemoError
@@ -123,7 +123,7 @@ def revoke(stage: Stage) -> None:
 def _start_refused(stage: Stage, intent: str) -> str:
     """The code with which the institute's node refuses to begin work under an intent's permit."""
     try:
-        stage.node(stage.cast.institute).client("bridge").start(StartForm(intent=intent, asset=DRAFT))
+        stage.node(stage.cast.institute).client("bridge").start(StartRequest(intent=intent, asset=DRAFT))
     except NotPermittedError as exc:
         return exc.code
     return "started"

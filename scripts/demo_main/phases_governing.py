@@ -8,7 +8,7 @@ from typing import Any
 
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.maintenance.proposal_files import proposal_file
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from demo_main.nodes import MEET_S, until
 from demo_main.organizations import Organization
 from demo_main.phases_absence import DRAFT, DRAFT_JOB, made_under
@@ -124,7 +124,7 @@ def _change(
     proposal = stage.comity(author, "coalition", "propose", file, "--reason", reason, "--home", author.home)
 
     def sign(other: Organization) -> None:
-        copy = proposal_file(Home(other.home), bytes.fromhex(proposal["draft"]))
+        copy = proposal_file(NodeDirectory(other.home), bytes.fromhex(proposal["draft"]))
         until(copy.exists, MEET_S, f"the proposal to reach {other.title}")
         stage.comity(other, "coalition", "sign", copy, "--yes", "--home", other.home)
 
@@ -132,7 +132,7 @@ def _change(
         list(pool.map(sign, others))
     for organization in (author, *others):
         # A node writes this file when the epoch is in force for it.
-        kept = Home(organization.home).coalition
+        kept = NodeDirectory(organization.home).coalition
         until(
             lambda kept=kept: len(read_coalition(kept).epochs) > proposal["epoch"],
             MEET_S,

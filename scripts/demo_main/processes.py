@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from comity.node.dev.interrupts import uninterrupted
 from comity.node.dev.lifeline import signal_group
-from comity.node.dev.processes import Child, end_processes, start_process
+from comity.node.dev.processes import ChildProcess, end_processes, start_process
 from comity.protocol.errors import ComityError
 from comity_process import ComityProcess
 from demo_main.accounts import Account
@@ -41,7 +41,7 @@ class Supervisor:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._programs: set[subprocess.Popen[str] | ComityProcess] = set()
-        self._children: list[Child] = []
+        self._children: list[ChildProcess] = []
         self._ended = False
 
     def run(
@@ -76,7 +76,7 @@ class Supervisor:
         cwd: Path,
         log: Path,
         **more: Any,
-    ) -> Child:
+    ) -> ChildProcess:
         """Start a process that stays. It has to end when its standard input is closed.
 
         Args:
@@ -91,12 +91,12 @@ class Supervisor:
             self._children.append(child)
         return child
 
-    def kill(self, child: Child) -> None:
+    def kill(self, child: ChildProcess) -> None:
         """End a process at once, as a loss of power would."""
         child.end(deadline=0)
         self._children.remove(child)
 
-    def end(self, children: Sequence[Child]) -> None:
+    def end(self, children: Sequence[ChildProcess]) -> None:
         """End processes in order."""
         end_processes(children)
         # Not before: Ctrl-C may have interrupted this, and then `end_all` does it again.

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.dev.processes import Child
+from comity.node.dev.processes import ChildProcess
 from demo_main.organizations import Organization
 from demo_main.processes import DemoError, Supervisor
 
@@ -112,7 +112,7 @@ class Worker:
         self.organization = organization
         self._exchange = exchange
         modules = WITH_FITS if organization.project == "institute" else PRELOADED
-        self._running: Child = supervisor.start(
+        self._running: ChildProcess = supervisor.start(
             f"Dagster at {organization.title}",
             [
                 sys.executable,

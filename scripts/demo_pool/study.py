@@ -14,8 +14,8 @@ from comity.node.client import NodeClient, pool_client
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
 from comity.node.dev.coalition_setup import free_ports
-from comity.node.dev.processes import POLL_S, READY_S, Child, end_processes, require_ready
-from comity.node.node_dir.node_directory import Home
+from comity.node.dev.processes import POLL_S, READY_S, ChildProcess, end_processes, require_ready
+from comity.node.node_dir.node_directory import NodeDirectory
 from demo_short.terminal import RUNNING, Folder, each_runs, require
 
 WARDS: Final = (
@@ -38,10 +38,10 @@ class Member(Folder):
 
     def __init__(self, place: Path, name: str) -> None:
         super().__init__(place / name)
-        self.name, self.home = f"{name}.example", Home(self.path / "node")
+        self.name, self.home = f"{name}.example", NodeDirectory(self.path / "node")
         self.commands: list[str] = []
 
-    def start(self, command: str, *, speaks: bool = False) -> Child:
+    def start(self, command: str, *, speaks: bool = False) -> ChildProcess:
         self.commands.append(command)
         return super().start(command, speaks=speaks)
 
@@ -65,7 +65,7 @@ class Study:
     def __init__(self, place: Path, clinics: Sequence[str]) -> None:
         self.members = [Member(place, name) for name in ("institute", *clinics)]
         self.institute, *self.clinics = self.members
-        self.nodes: list[Child] = []
+        self.nodes: list[ChildProcess] = []
 
     @property
     def roots(self) -> Path:
@@ -131,7 +131,7 @@ class Study:
         _await(has_all, "the institute has received all offers")
 
 
-def _end(children: Sequence[Child]) -> None:
+def _end(children: Sequence[ChildProcess]) -> None:
     end_processes(children)
     for child in children:
         RUNNING.remove(child)

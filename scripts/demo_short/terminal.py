@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts, uninterrupted
-from comity.node.dev.processes import Child, end_processes, environment, start_process
+from comity.node.dev.processes import ChildProcess, end_processes, environment, start_process
 from comity.protocol.errors import ComityError
 
 PROGRAMS: Final = Path(sys.executable).parent
 PLACE_BYTES_MAX: Final = 64
 """Length of the demo's folder: the path of a node's socket below it has at most 103 bytes."""
 BEGAN: Final = time.monotonic()
-RUNNING: Final[list[Child]] = []
+RUNNING: Final[list[ChildProcess]] = []
 """Commands that go on beside this program. They end with it."""
 
 
@@ -42,7 +42,7 @@ class Folder:
         plain = {"NO_COLOR": "1", "DAGSTER_DISABLE_TELEMETRY": "yes"}
         self._variables = environment(**homes, **plain, **variables)
 
-    def start(self, command: str, *, speaks: bool = False) -> Child:
+    def start(self, command: str, *, speaks: bool = False) -> ChildProcess:
         """Start a command that goes on beside this program. Its log is in the folder."""
         program, *words = shlex.split(command)
         log = self.path / f"{program}.log"

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client.result_preview_schemas import Look, LookPart, Stored
-from comity.node.client.runner_pipe import Done, RunnerSettings
+from comity.node.client.result_preview_schemas import ResultPreviewJob, ResultPreviewSection, VersionContent
+from comity.node.client.runner_pipe import JobResult, RunnerSettings
 from comity.steps.agent_queries.sources import file_of
 from comity.steps.enforcement.masking import with_persons
 from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, CountObligation
@@ -35,14 +35,14 @@ ROW_BYTES: Final = 96
 """Memory for each row while hashes are sorted. It turns the setting `memory_mb` into a number of rows."""
 
 
-class _BoundError(Exception):
+class _LimitExceededError(Exception):
     """Reading all rows would take more time or memory than the settings allow."""
 
 
-class _Table:
+class _TableFile:
     """A verified file of Parquet or CSV. Each cell of CSV is its text."""
 
-    def __init__(self, file: OpenFile | bytes, stored: Stored) -> None:
+    def __init__(self, file: OpenFile | bytes, stored: VersionContent) -> None:
         self._file, self._is_csv, self.rows = file, stored.media_type == MEDIA_TYPES["csv"], stored.rows
         self.schema: Any
         if self._is_csv:
@@ -69,12 +69,12 @@ class _Table:
         return [rows[place] for place in places if place in rows]
 
 
-def preview_result(job: Look, settings: RunnerSettings) -> Done:
+def preview_result(job: ResultPreviewJob, settings: RunnerSettings) -> JobResult:
     """Show a version whose file has the recorded digest. No error repeats a value, because errors may be logged."""
     try:
         file = file_of(settings, job, job.version)
         if file is None:
-            return Done(
+            return JobResult(
                 "data_unreadable", "The node found no readable file that matches this version's content hash."
             )
         if not _is_table(job.version):
@@ -83,40 +83,42 @@ def preview_result(job: Look, settings: RunnerSettings) -> Done:
                 f"The file is not a table, so it cannot be previewed. Its content ({size:,} bytes) matches"
                 " the recorded hash."
             )
-            return Done(parts=[LookPart("file", "File", [note])])
-        return Done(parts=_Look(job, settings, _Table(file, job.version)).parts())
+            return JobResult(parts=[ResultPreviewSection("file", "File", [note])])
+        return JobResult(parts=_PreviewBuilder(job, settings, _TableFile(file, job.version)).parts())
     except Exception as exc:  # noqa: BLE001  # a traceback would go to the node's log
-        return Done("data_unreadable", f"Cannot read the file for this version ({type(exc).__name__}).")
+        return JobResult("data_unreadable", f"Cannot read the file for this version ({type(exc).__name__}).")
 
 
-def _is_table(version: Stored) -> bool:
+def _is_table(version: VersionContent) -> bool:
     return version.media_type in MEDIA_TYPES.values() and bool(version.columns)
 
 
-class _Look:
-    def __init__(self, job: Look, settings: RunnerSettings, table: _Table) -> None:
+class _PreviewBuilder:
+    def __init__(self, job: ResultPreviewJob, settings: RunnerSettings, table: _TableFile) -> None:
         self._job, self._settings, self._table = job, settings, table
         self._names: list[str] = table.schema.names
         self._keys = {name: secrets.token_hex(8) for name in self._names}
         self._ends = time.monotonic() + settings.seconds
 
-    def parts(self) -> list[LookPart]:
+    def parts(self) -> list[ResultPreviewSection]:
         job, table = self._job, self._table
-        columns = LookPart("columns", "Columns", [], ["column", "type", "classes"])
+        columns = ResultPreviewSection("columns", "Columns", [], ["column", "type", "classes"])
         columns.rows = [
             [f.name, _cut(str(f.type)), ", ".join(job.classes.get(f.name, ()))] for f in table.schema
         ]
-        first = LookPart("rows", "First rows", [], self._names[:COLUMNS_SHOWN], counts={"rows": table.rows})
+        first = ResultPreviewSection(
+            "rows", "First rows", [], self._names[:COLUMNS_SHOWN], counts={"rows": table.rows}
+        )
         first.rows = table.cells(range(ROWS_SHOWN), self._names)
         first.notes = [f"Showing {len(first.rows)} of {table.rows:,} rows."]
         if len(self._names) > COLUMNS_SHOWN:
             first.notes.append(f"Showing the first {COLUMNS_SHOWN} of {len(self._names)} columns.")
-        groups = LookPart("groups", "Smallest groups")
-        changes = LookPart("changes", "Changes since the last released version")
+        groups = ResultPreviewSection("groups", "Smallest groups")
+        changes = ResultPreviewSection("changes", "Changes since the last released version")
         for part, fill in ((groups, self._groups), (changes, self._changes)):
             try:
                 fill(part)
-            except _BoundError as exc:
+            except _LimitExceededError as exc:
                 part.notes.append(
                     f"The rows could not be counted within the configured limit. Increase {exc} under"
                     " [results] in node.toml."
@@ -128,7 +130,7 @@ class _Look:
                 )
         return [columns, first, groups, changes]
 
-    def _groups(self, part: LookPart) -> None:
+    def _groups(self, part: ResultPreviewSection) -> None:
         by, person = self._job.grouped_by, self._job.person
         if not by:
             part.notes.append(
@@ -157,7 +159,7 @@ class _Look:
             " several rows.",
         ]
 
-    def _changes(self, part: LookPart) -> None:
+    def _changes(self, part: ResultPreviewSection) -> None:
         """Compare with the last released version. Its rows are only counted: a list may exclude them today."""
         before, new = self._job.before, self._table
         if before is None:
@@ -167,7 +169,7 @@ class _Look:
             f"Row count: {before.rows:,} in version {before.generation}, {new.rows:,} in this version."
         )
         file = file_of(self._settings, self._job, before) if _is_table(before) else None
-        old = _Table(file, before) if file is not None else None
+        old = _TableFile(file, before) if file is not None else None
         names = before.columns if old is None else old.schema.names
         shared = [name for name in self._names if name in names]
         changed = {
@@ -201,14 +203,14 @@ class _Look:
         if added:
             part.notes.append("Examples of added rows:")
 
-    def _hashes(self, table: _Table, names: Sequence[str], *, of_persons: bool = False) -> Any:
+    def _hashes(self, table: _TableFile, names: Sequence[str], *, of_persons: bool = False) -> Any:
         """A hash of the values in some columns, for each row. A missing value adds nothing to it."""
         parts, rows = [np.zeros(0, np.uint64)], 0
         for batch in table.batches(names):
             if (rows := rows + len(batch)) * ROW_BYTES > self._settings.memory_mb * 1_048_576:
-                raise _BoundError("`memory_mb`")
+                raise _LimitExceededError("`memory_mb`")
             if time.monotonic() > self._ends:
-                raise _BoundError("`seconds`")
+                raise _LimitExceededError("`seconds`")
             if of_persons:
                 batch = with_persons(batch.select(names), [CountObligation(MIN_GROUP_ROWS, "", 1, names[0])])  # noqa: PLW2901
             columns = batch.columns[-1:] if of_persons else [batch[name] for name in names]

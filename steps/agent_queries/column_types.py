@@ -19,7 +19,7 @@ from typing import Any, Final, TypeAlias
 from comity.node.client import PermittedOutput
 from comity.steps.agent_queries.sandbox_types import RESULT_TYPES, nested_type, selection_file
 from comity.steps.tables.arrow import Table, arrow_table, inner_fields, pa, pc, pd, shows_no_value
-from comity.steps.tables.batches import Batches
+from comity.steps.tables.batches import BatchedTable
 from comity.steps.tables.data_frames import PANDAS, of_pandas
 from comity.steps.tables.duckdb_types import (
     AS_TEXT,
@@ -27,7 +27,7 @@ from comity.steps.tables.duckdb_types import (
     MARKS,
     OPAQUE,
     WHOLE,
-    Marks,
+    TypeMarkers,
     literal,
     marks_in,
     quoted,
@@ -46,20 +46,20 @@ _DAY_US: Final = 86_400_000_000
 _PANDAS: Final = PANDAS.encode()
 _INTERVAL: Final = "INTERVAL"
 
-_Leaf: TypeAlias = tuple[str, int]
+_LeafKey: TypeAlias = tuple[str, int]
 """The name of a column in small letters, because a store may change the capitals, and the number of a leaf."""
 
 
-class ColumnTypes:
+class ExtractTypeConverter:
     """The types of one table of an extract. Each partition passes `taken`, its restriction, and then `written`."""
 
     def __init__(self, permitted: PermittedOutput) -> None:
         self._is_listed = bool(permitted.columns) and not permitted.withheld_keys
         self._has_days = False
-        self._marks: dict[_Leaf, str] = {}
-        self._orders: dict[_Leaf, set[tuple[str, ...]]] = defaultdict(set)
-        self._ordered: set[_Leaf] = set()
-        self._served: dict[_Leaf, set[str]] = defaultdict(set)
+        self._marks: dict[_LeafKey, str] = {}
+        self._orders: dict[_LeafKey, set[tuple[str, ...]]] = defaultdict(set)
+        self._ordered: set[_LeafKey] = set()
+        self._served: dict[_LeafKey, set[str]] = defaultdict(set)
         self._names: set[str] = set()
         self._seen: dict[str, dict[tuple[str, ...], Any]] = defaultdict(dict)
         """By column: its types in Arrow, each under the types that its leaves are cast to."""
@@ -112,9 +112,9 @@ class ColumnTypes:
             return _labels(array)
         return array.storage.cast(pa.bool_()) if kind.extension_name == "arrow.bool8" else array.storage
 
-    def written(self, kept: Any) -> Batches:
+    def written(self, kept: Any) -> BatchedTable:
         """The permitted part of a table, in types that Parquet keeps."""
-        batches = kept if isinstance(kept, Batches) else Batches(kept.schema, iter([kept]))
+        batches = kept if isinstance(kept, BatchedTable) else BatchedTable(kept.schema, iter([kept]))
         self._names.update(batches.schema.names)
         names: list[str] = []
         for field in batches.schema:
@@ -131,7 +131,7 @@ class ColumnTypes:
         if not names:
             return batches
         tables = (self._table_for_parquet(table, names) for table in batches.tables)
-        return Batches(self._table_for_parquet(_empty(batches.schema), names).schema, tables)
+        return BatchedTable(self._table_for_parquet(_empty(batches.schema), names).schema, tables)
 
     @shows_no_value
     def _table_for_parquet(self, table: Table, names: Sequence[str]) -> Table:
@@ -243,9 +243,9 @@ def result_in(result: ParquetTable) -> Any:
     Sums are whole numbers, intervals are durations, and an ENUM has ordered categories, if all values allow it.
     """
     stored, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES.encode()].decode()))
-    marks: Marks = marks_in({MARKS: json.dumps(stored).encode()})
-    wide: set[_Leaf] = set()
-    used: dict[_Leaf, set[str]] = defaultdict(set)
+    marks: TypeMarkers = marks_in({MARKS: json.dumps(stored).encode()})
+    wide: set[_LeafKey] = set()
+    used: dict[_LeafKey, set[str]] = defaultdict(set)
 
     def look(name: str, array: Any, number: int) -> Any:
         mark = marks[name][number]

@@ -14,12 +14,12 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Any
 
-from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.permit_values import ListedValues, PermitValues, key_id
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import FilterListValues, PermitValues, key_id
 from comity.protocol.decision_inputs.masked_columns import (
     KEYS_DIFFER,
-    Earlier,
-    Replaced,
+    MaskedColumn,
+    UpstreamMasking,
     after,
     keys_compared,
     list_term,
@@ -31,7 +31,7 @@ from comity.protocol.decision_inputs.value_obligations import (
     LISTS,
     PSEUDONYM,
     WITHOUT_LISTED,
-    Change,
+    ColumnObligation,
     columns_of,
     for_columns,
 )
@@ -64,7 +64,7 @@ class ExtractTable:
     files: Sequence[str]
     columns: Sequence[str]
     by_agent: bool
-    pseudonyms: frozenset[Replaced] = frozenset()
+    pseudonyms: frozenset[MaskedColumn] = frozenset()
     keys: frozenset[str] = frozenset()
     lists: frozenset[tuple[str, str]] = frozenset()
 
@@ -79,15 +79,15 @@ def _values(permitted: PermittedOutput) -> PermitValues:
     return (permitted.values or PermitValues()).of(permitted.asset)
 
 
-def _list_of(term: TermForm, values: PermitValues) -> str:
+def _list_of(term: CodedReason, values: PermitValues) -> str:
     """A list in one version. Each version has its own key."""
     name = str(term.parameters.get("list"))
     return f"{list_term(term.code, name)} {key_id(values.lists[name].key).hex()}"
 
 
-def still_to_meet(permitted: PermittedOutput) -> list[TermForm]:
+def still_to_meet(permitted: PermittedOutput) -> list[CodedReason]:
     """The obligations of an extract, without the conditions that its table has met and that cannot be tested again."""
-    met, left = _values(permitted).earlier.get(permitted.asset, Earlier()).met, list[TermForm]()
+    met, left = _values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met, list[CodedReason]()
     for term in permitted.obligations:
         name = list_term(term.code, term.parameters.get("list")) if term.code in LISTS else term.code
         done, columns = met.get(name, []), columns_of(term.parameters)
@@ -100,7 +100,7 @@ def still_to_meet(permitted: PermittedOutput) -> list[TermForm]:
     return left
 
 
-def extract_table(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> ExtractTable:
+def extract_table(files: Sequence[str], permitted: PermittedOutput, step: MaskedColumn) -> ExtractTable:
     """Look at the files of one table. `step` has the table's name, and the writer and purpose of the extract."""
     values = _values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in ParquetReader(file).names))
@@ -114,7 +114,7 @@ def extract_table(files: Sequence[str], permitted: PermittedOutput, step: Replac
     changes = changes_in((term for term in permitted.obligations if term.code not in CONDITIONS), columns)
     kinds = {any_case(change.column): str(change.amount) for change in changes if change.code == PSEUDONYM}
     earlier = [replace(note, lists=()) for note in values.replaced() if note.code == PSEUDONYM]
-    pseudonyms, keys = set[Replaced](), set[str]()
+    pseudonyms, keys = set[MaskedColumn](), set[str]()
     if kinds or earlier:
         for column in _with_pseudonyms(files):
             before, kind = pseudonyms_in(earlier, column), kinds.get(column, "")
@@ -153,7 +153,7 @@ def check_pseudonym_keys(tables: Iterable[ExtractTable]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class QueryResultLineage:
     """The result of a statement that is to become a version.
 
     Attributes:
@@ -193,7 +193,7 @@ class Result:
     def _sources_of(self, column: str) -> list[str]:
         return [source for name in named(self.sources, column) for source in self.sources[name]]
 
-    def _is_replaced(self, change: Change) -> bool:
+    def _is_replaced(self, change: ColumnObligation) -> bool:
         batches = (batch for table in self.tables for batch in table.batches(change.column))
         return all(meets(batch.column(0), change, PermitValues()) for batch in batches)
 
@@ -203,11 +203,11 @@ class Result:
         Raises:
             UnwritableError: a pseudonym or a list would be applied to values that are not those of a table.
         """
-        earlier = Earlier(sorted(note for table in self.tables for note in table.pseudonyms))
+        earlier = UpstreamMasking(sorted(note for table in self.tables for note in table.pseudonyms))
         values = replace(permitted.values or PermitValues(), earlier={permitted.asset: earlier})
         met = lists_met([({any_case(name) for name in table.columns}, table.lists) for table in self.tables])
         result = ExtractTable([file], list(self.sources), by_agent=True)
-        terms, lists, computed = list[TermForm](), dict(values.lists), set[str]()
+        terms, lists, computed = list[CodedReason](), dict(values.lists), set[str]()
         for term in permitted.obligations:
             is_met = term.code in LISTS and _list_of(term, values) in met
             if term.code in LISTS:
@@ -215,8 +215,8 @@ class Result:
                     self._require_read(change, _texts(result, change), of_agents=is_met)
             if is_met:
                 # Rows without a value are still left out.
-                lists[""] = ListedValues(b"", b"")
-            terms.append(TermForm(WITHOUT_LISTED, {**term.parameters, "list": ""}) if is_met else term)
+                lists[""] = FilterListValues(b"", b"")
+            terms.append(CodedReason(WITHOUT_LISTED, {**term.parameters, "list": ""}) if is_met else term)
         for change in changes_in(permitted.obligations, self.sources):
             if change.code == PSEUDONYM and named(permitted.allowed(self.sources), change.column):
                 texts = _texts(result, change)
@@ -231,7 +231,7 @@ class Result:
         permitted = replace(permitted, obligations=terms, values=replace(values, lists=lists))
         return permitted, sorted(computed or carried), is_tested
 
-    def _require_read(self, change: Change, texts: set[bytes], *, of_agents: bool) -> None:
+    def _require_read(self, change: ColumnObligation, texts: set[bytes], *, of_agents: bool) -> None:
         """Raise unless each of `texts` is a value of one of the column's sources. It empties `texts`.
 
         Tables whose values an agent has chosen count only with `of_agents`.
@@ -250,7 +250,7 @@ class Result:
             raise chosen_by_agent(change, why)
 
 
-def _texts(table: ExtractTable, change: Change) -> set[bytes]:
+def _texts(table: ExtractTable, change: ColumnObligation) -> set[bytes]:
     names = named(table.columns, change.column)
     columns: Iterator[Any] = (batch.column(0) for name in names for batch in table.batches(name))
     return set[bytes]().union(*(texts_in(column, change) for column in columns))

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
 
-from comity.node.client import PermittedOutput, ReadAnswer, ReadForm, TermForm
-from comity.node.client.runner_pipe import Done, Opened, Permitted
+from comity.node.client import CodedReason, PermittedOutput, ReadRequest, ReadResponse
+from comity.node.client.runner_pipe import ExtractTableSpec, JobResult, PermittedStep
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.decision_inputs.extracts import source_of
-from comity.protocol.decision_inputs.masked_columns import Replaced
+from comity.protocol.decision_inputs.masked_columns import MaskedColumn
 from comity.protocol.decision_inputs.value_obligations import (
     LISTS,
     PSEUDONYM,
@@ -23,20 +23,25 @@ from comity.protocol.decision_inputs.value_obligations import (
     for_columns,
 )
 from comity.protocol.errors import ComityError
-from comity.protocol.exchange.sealing import Heading
+from comity.protocol.exchange.sealing import SealedFileHeader
 from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
-from comity.steps.agent_queries.column_types import ColumnTypes, result_in
-from comity.steps.agent_queries.extract_values import ExtractTable, Result, extract_table, still_to_meet
-from comity.steps.agent_queries.sources import Source, WantedPartition
+from comity.steps.agent_queries.column_types import ExtractTypeConverter, result_in
+from comity.steps.agent_queries.extract_values import (
+    ExtractTable,
+    QueryResultLineage,
+    extract_table,
+    still_to_meet,
+)
+from comity.steps.agent_queries.sources import DataSource, PartitionLookup
 from comity.steps.enforcement.column_names import any_case, as_permitted, named
 from comity.steps.enforcement.restriction import restricted
 from comity.steps.lifecycle.permit_requests import listed
 from comity.steps.lifecycle.staged_output import StagedOutput
-from comity.steps.lifecycle.step_lifecycle import Course
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.interfaces import MeasuredVersion, Slot
+from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.arrow import arrow_table, pa
 from comity.steps.tables.data_frames import PANDAS, concatenated
@@ -45,7 +50,7 @@ from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_p
 from comity.steps.tables.parquet_reader import ParquetReader
 
 
-class UnreadError(ComityError):
+class DataUnreadableError(ComityError):
     """No place has a version that the node admits. `private` says more, for people."""
 
     def __init__(self, asset: str, private: str) -> None:
@@ -53,7 +58,7 @@ class UnreadError(ComityError):
         self.private = private
 
 
-class OnDiskError(BaseException):
+class SealedDataOnDiskError(BaseException):
     """Sealed data would reach a folder on disk. It is no `Exception`, so that no IO manager takes it for its own."""
 
 
@@ -64,38 +69,38 @@ class Extract:
     folder: Path
     in_memory: bool = False
     files: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    reads: list[ReadForm] = field(default_factory=list[ReadForm])
+    reads: list[ReadRequest] = field(default_factory=list[ReadRequest])
     served: dict[str, ExtractTable] = field(default_factory=dict[str, ExtractTable])
 
 
 @dataclass(frozen=True, slots=True)
-class ResultWork:
+class PendingResultWrite:
     """The work on a version that is made from an extract."""
 
-    course: Course
+    course: StepLifecycle
     store: Files
-    slot: Slot
-    result: Result
+    slot: AssetPartition
+    result: QueryResultLineage
 
 
 def fill(
     extract: Extract,
-    client: PatientClient,
-    permit: Permitted,
-    tables: Sequence[Opened],
-    sources: Sequence[Source],
+    client: RetryingClient,
+    permit: PermittedStep,
+    tables: Sequence[ExtractTableSpec],
+    sources: Sequence[DataSource],
 ) -> None:
     """Write the files of an extract. No byte of them is withheld.
 
     Raises:
         ComityError: the work may not begin, a version cannot be read, or it cannot be held to the permit.
     """
-    course = Course(client, permit.form, permit.answer)
+    course = StepLifecycle(client, permit.form, permit.answer)
     course.start(permit.answer.outputs, has_read=True)
     outputs = {source_of(output.asset): course.begun(output) for output in permit.answer.outputs}
     for table in tables:
         output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
-        types = ColumnTypes(output.permitted)
+        types = ExtractTypeConverter(output.permitted)
         values: Iterator[object] = (
             types.taken(read_partition(extract, course, table, key, sources)) for key in table.partitions
         )
@@ -112,35 +117,41 @@ def fill(
         permitted = outputs[table.asset].permitted
         name = assets_as_written(table.path if table.is_own else table.asset)
         member = AssetName.of_id(permitted.asset).member
-        step = Replaced(PSEUDONYM, name, "", member, permit.form.purpose, via=name, stays=True, is_own=True)
+        step = MaskedColumn(
+            PSEUDONYM, name, "", member, permit.form.purpose, via=name, stays=True, is_own=True
+        )
         extract.served[table.asset] = extract_table(extract.files[table.asset], permitted, step)
     for asset, files in extract.files.items():
-        outputs[asset].discard(_measured(files), TermForm("extract_served"), passed=True)
+        outputs[asset].discard(_measured(files), CodedReason("extract_served"), passed=True)
 
 
 def read_partition(
-    extract: Extract, course: Course, table: Opened, partition: str, sources: Sequence[Source]
+    extract: Extract,
+    course: StepLifecycle,
+    table: ExtractTableSpec,
+    partition: str,
+    sources: Sequence[DataSource],
 ) -> object:
     """A partition from the first source whose content the node admits by its digest; else `UnreadError`."""
-    asked: list[ReadForm] = []
+    asked: list[ReadRequest] = []
     problems: list[str] = []
 
-    def check(digest: str, size: int) -> ReadAnswer:
-        asked.append(ReadForm(course.answer.intent, table.asset, digest, size, partition))
+    def check(digest: str, size: int) -> ReadResponse:
+        asked.append(ReadRequest(course.answer.intent, table.asset, digest, size, partition))
         answer = course.client.read(asked[-1])
         # Without a size, a source only asks how the version was hashed.
         only_asks = not size and is_in_engine(answer.media_type)
         problems.extend([] if answer.admitted or only_asks else [listed(answer.causes)])
         return replace(answer, admitted=answer.admitted and answer.bound)
 
-    def key_of(heading: Heading) -> bytes | None:
+    def key_of(heading: SealedFileHeader) -> bytes | None:
         if not extract.in_memory:
-            raise OnDiskError
+            raise SealedDataOnDiskError
         return course.key_of(heading)
 
     for source in sources:
         try:
-            value = source.read(WantedPartition(table, partition, kept_in(course.answer), check, key_of))
+            value = source.read(PartitionLookup(table, partition, kept_in(course.answer), check, key_of))
         except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
             problems.append(f"{type(exc).__name__}: {exc}")
             continue
@@ -151,7 +162,7 @@ def read_partition(
         "; ".join(dict.fromkeys(problems))
         or "it was not found in any `data` path under [agents] in node.toml"
     )
-    raise UnreadError(assets_as_written(table.asset), detail)
+    raise DataUnreadableError(assets_as_written(table.asset), detail)
 
 
 def joined_partitions(values: Iterator[object]) -> object:
@@ -164,7 +175,7 @@ def joined_partitions(values: Iterator[object]) -> object:
         ) from None
 
 
-def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[TermForm]) -> Any:
+def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[CodedReason]) -> Any:
     """The permitted part of a table. An obligation is done if the version was made under it, and lacks its column.
 
     The persons of a version are counted again only if the extract could lose rows. Their ids may be gone.
@@ -194,7 +205,7 @@ def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[TermFor
     return restricted(value, replace(permitted, obligations=left)).table
 
 
-def _for_present_columns(term: TermForm, names: Sequence[str]) -> list[TermForm]:
+def _for_present_columns(term: CodedReason, names: Sequence[str]) -> list[CodedReason]:
     """An obligation about groups or counts for those of its columns that a table has; none if it has none."""
     columns = columns_of(term.parameters)
     shown = [column for column in columns if named(names, column)]
@@ -213,7 +224,9 @@ def _measured(files: Sequence[str]) -> MeasuredVersion:
     return MeasuredVersion(digest.hexdigest(), size, MEDIA_TYPES["parquet"], rows)
 
 
-def begin_version(extract: Extract, client: PatientClient, permit: Permitted, results: Path) -> ResultWork:
+def begin_version(
+    extract: Extract, client: RetryingClient, permit: PermittedStep, results: Path
+) -> PendingResultWrite:
     """Begin the work on a version that is made from an extract, and is kept below the folder `results`.
 
     Raises:
@@ -222,22 +235,27 @@ def begin_version(extract: Extract, client: PatientClient, permit: Permitted, re
     """
     wanted = {source.asset for source in permit.form.inputs}
     sources = {note.name: note.sources for note in permit.form.outputs[0].column_notes}
-    result = Result([table for asset, table in extract.served.items() if asset in wanted], sources)
+    result = QueryResultLineage(
+        [table for asset, table in extract.served.items() if asset in wanted], sources
+    )
     result.require_no_copies(permit.answer.outputs[0])
     for read in (read for read in extract.reads if read.asset in wanted):
         answer = client.read(replace(read, intent=permit.answer.intent))
         if not answer.admitted:
-            raise UnreadError(assets_as_written(read.asset), listed(answer.causes))
+            raise DataUnreadableError(assets_as_written(read.asset), listed(answer.causes))
     (output,) = permit.answer.outputs
     # The extract has the data already, so this step needs no key of an input.
-    course, store = Course(client, permit.form, replace(permit.answer, sealed_inputs=[])), Files(results)
-    slot = Slot(AssetName.of_id(output.asset).written_parts)
+    course, store = (
+        StepLifecycle(client, permit.form, replace(permit.answer, sealed_inputs=[])),
+        Files(results),
+    )
+    slot = AssetPartition(AssetName.of_id(output.asset).written_parts)
     course.sealable.add(output.asset)
     course.start([output], has_read=True)
-    return ResultWork(course, store, slot, result)
+    return PendingResultWrite(course, store, slot, result)
 
 
-def keep(making: ResultWork, result: Path) -> Done:
+def keep(making: PendingResultWrite, result: Path) -> JobResult:
     """Hold the result of a query to its permit, have it recorded, and put it in place.
 
     Raises:
@@ -257,7 +275,7 @@ def keep(making: ResultWork, result: Path) -> Done:
         output.check()
         output.record()
     measured = cast("MeasuredVersion", version.measured)
-    return Done(
+    return JobResult(
         version=version.actuation,
         rows_made=0 if is_listed else measured.rows,
         cut="`rows_made` is omitted, because it could reveal who is on a list" if is_listed else "",

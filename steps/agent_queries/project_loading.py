@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 if TYPE_CHECKING:
-    from comity.steps.agent_queries.sources import WantedPartition
+    from comity.steps.agent_queries.sources import PartitionLookup
 
 _ROOT_FILES: Final = ("pyproject.toml", "setup.py", "workspace.yaml", "dagster.yaml")
 _SETTINGS: Final = (".env", "*.json", "*.toml", "*.yaml", "*.yml")
@@ -22,12 +22,12 @@ _SOURCE: Final = "comity.dagster_bridge.projects.agent_reads:ProjectSource"
 class ProjectSource(Protocol):
     """Reads versions through the IO managers of a loaded project."""
 
-    def read(self, wanted: WantedPartition) -> object | None: ...
+    def read(self, wanted: PartitionLookup) -> object | None: ...
 
     def release(self) -> None: ...
 
 
-class Project:
+class LazyProject:
     """The definitions in a Python file. Python cannot load them twice, so a change needs another runner."""
 
     def __init__(self, file: Path) -> None:
@@ -44,7 +44,7 @@ class Project:
     def has_changed(self) -> bool:
         return self._files != _states(self._files)
 
-    def read(self, wanted: WantedPartition) -> object | None:
+    def read(self, wanted: PartitionLookup) -> object | None:
         if self._loaded is None:
             source = pkgutil.resolve_name(_SOURCE)
             before = set(sys.modules)

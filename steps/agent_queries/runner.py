@@ -25,23 +25,23 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client import (
-    ActuationAnswer,
-    ActuationForm,
+    MaterializationRequest,
+    MaterializationResponse,
     NodeClient,
     NodeError,
     NotPermittedError,
-    ReadAnswer,
-    ReadForm,
+    ReadRequest,
+    ReadResponse,
 )
-from comity.node.client.result_preview_schemas import Look
+from comity.node.client.result_preview_schemas import ResultPreviewJob
 from comity.node.client.runner_pipe import (
-    Describe,
-    Done,
+    DescribeJob,
     Job,
-    Parse,
-    Program,
-    ProgramEndedError,
-    Run,
+    JobProcess,
+    JobProcessError,
+    JobResult,
+    ParseJob,
+    QueryJob,
     RunnerSettings,
     sealed_extracts_folder,
 )
@@ -49,13 +49,13 @@ from comity.node.data_subjects.subject_client import permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extract_values, extracts
 from comity.steps.agent_queries.approver_preview import preview_result
-from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadError
-from comity.steps.agent_queries.project_loading import Project
-from comity.steps.agent_queries.sources import Source, WantedPartition, sources_at
+from comity.steps.agent_queries.extracts import DataUnreadableError, Extract, SealedDataOnDiskError
+from comity.steps.agent_queries.project_loading import LazyProject
+from comity.steps.agent_queries.sources import DataSource, PartitionLookup, sources_at
 from comity.steps.agent_queries.table_schema import types_of
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.lifecycle.errors import StepError
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.tables.formats import UnwritableError
 
 IDLE_S: Final = 600.0
@@ -70,23 +70,23 @@ _PATHS: Final = ("LD_LIBRARY_PATH", "PYTHONPATH")
 """The only variables of the sandbox. Some installations need them to start."""
 
 
-class _Cancelled(BaseException):
+class _JobCanceledError(BaseException):
     """The caller has gone. It is no `Exception`, so that no IO manager takes it for an error of its own."""
 
 
-class _Client(PatientClient):
+class _CancelableClient(RetryingClient):
     """A client that reads and records nothing more once the job is cancelled."""
 
     def __init__(self, client: NodeClient, is_cancelled: Callable[[], bool]) -> None:
         super().__init__(client, 0.0)
         self._is_cancelled = is_cancelled
 
-    def read(self, form: ReadForm) -> ReadAnswer:
+    def read(self, form: ReadRequest) -> ReadResponse:
         if self._is_cancelled():
-            raise _Cancelled
+            raise _JobCanceledError
         return super().read(form)
 
-    def actuate(self, form: ActuationForm) -> ActuationAnswer:
+    def actuate(self, form: MaterializationRequest) -> MaterializationResponse:
         if self._is_cancelled():
             # After a denial, the staged version is discarded.
             raise NotPermittedError("The call was canceled.", code="cancelled")
@@ -94,13 +94,13 @@ class _Client(PatientClient):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Place:
+class _MoveToFrontSource:
     """A source that moves to the front of all sources when it has a partition: it probably has the next one, too."""
 
-    source: Source
-    among: list[Source]
+    source: DataSource
+    among: list[DataSource]
 
-    def read(self, wanted: WantedPartition) -> object | None:
+    def read(self, wanted: PartitionLookup) -> object | None:
         value = self.source.read(wanted)
         if value is not None:
             self.among.sort(key=lambda place: place is not self)
@@ -113,8 +113,8 @@ class Runner:
     def __init__(self, settings: RunnerSettings) -> None:
         self._settings = settings
         self._is_cancelled = settings.cancelled.exists
-        self._client = _Client(NodeClient.of_home(settings.home), self._is_cancelled)
-        self._projects = [Project(Path(path)) for path in settings.data if path.endswith(".py")]
+        self._client = _CancelableClient(NodeClient.of_home(settings.home), self._is_cancelled)
+        self._projects = [LazyProject(Path(path)) for path in settings.data if path.endswith(".py")]
         self._context = measure_context(measure_code(Path(__file__).parent))
         self._extracts: dict[str, tuple[bytes, Extract]] = {}
         self._types: dict[str, tuple[object, dict[str, str]]] = {}
@@ -128,7 +128,7 @@ class Runner:
         self._folder, self._extracts = folder, {}
         limits = (str(self._settings.memory_mb), str(self._settings.seconds))
         command = [sys.executable, "-P", "-m", f"{__package__}.sandbox", str(folder), *limits]
-        self.sandbox = Program(command, {name: os.environ[name] for name in _PATHS if name in os.environ})
+        self.sandbox = JobProcess(command, {name: os.environ[name] for name in _PATHS if name in os.environ})
 
     def close(self) -> None:
         """End the sandbox, and delete the extracts."""
@@ -146,44 +146,48 @@ class Runner:
             self.close()
             self._work_in(folder)
 
-    def do(self, job: Job) -> Done:
+    def do(self, job: Job) -> JobResult:
         """Do a job. An error is an answer."""
-        if isinstance(job, Look):
+        if isinstance(job, ResultPreviewJob):
             return preview_result(job, self._settings)
         if any(project.has_changed() for project in self._projects):
-            return Done(worn=True)
+            return JobResult(worn=True)
         was_loaded = any(project.is_loaded for project in self._projects)
         try:
             return self._work(job)
-        except _Cancelled:
-            return Done("runner_failed", "The call was canceled.")
-        except UnreadError as exc:
+        except _JobCanceledError:
+            return JobResult("runner_failed", "The call was canceled.")
+        except DataUnreadableError as exc:
             # Definitions can also come from elsewhere than from the project's files.
-            return Done("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
+            return JobResult("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
         except UnwritableError as exc:
-            return Done(exc.cause.code, exc.cause.in_words())
+            return JobResult(exc.cause.code, exc.cause.in_words())
         except StepError as exc:
             error = exc.node_error
-            return Done(error.code, error.message) if error else Done(exc.codes[0], exc.causes[0].in_words())
+            return (
+                JobResult(error.code, error.message)
+                if error
+                else JobResult(exc.codes[0], exc.causes[0].in_words())
+            )
         except NodeError as exc:
-            return Done(exc.code, exc.message)
+            return JobResult(exc.code, exc.message)
         except (ComityError, OSError) as exc:
-            return Done(
+            return JobResult(
                 "runner_failed", "Cannot write the query's input data or its result.", private=str(exc)
             )
 
-    def _work(self, job: Job) -> Done:
+    def _work(self, job: Job) -> JobResult:
         match job:
-            case Parse():
+            case ParseJob():
                 return msgspec.structs.replace(self._ask(START_S, sql=job.sql), context=self._context)
-            case Describe():
+            case DescribeJob():
                 return self._describe_tables(job)
-            case Run():
+            case QueryJob():
                 return self._run(job)
             case _:
                 raise LocalProtocolError(f"this runner does not support {type(job).__name__} jobs")
 
-    def _describe_tables(self, job: Describe) -> Done:
+    def _describe_tables(self, job: DescribeJob) -> JobResult:
         ends, by_asset = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
         with self._sources() as sources:
             for description in job.tables:
@@ -199,21 +203,23 @@ class Runner:
                         if time.monotonic() < ends:
                             types = types_of(description, self._client, sources, Path(folder))
                 self._types[asset], by_asset[asset] = (description, types), types
-        return Done(types=by_asset)
+        return JobResult(types=by_asset)
 
-    def _ask(self, more_s: float = 0.0, **job: Any) -> Done:
+    def _ask(self, more_s: float = 0.0, **job: Any) -> JobResult:
         seconds = self._settings.seconds
         try:
             done = self.sandbox.ask(job, seconds + more_s, self._is_cancelled)
-        except ProgramEndedError as exc:
+        except JobProcessError as exc:
             self._clear_work_folder()
             if self._is_cancelled():
-                raise _Cancelled from exc
+                raise _JobCanceledError from exc
             if exc.late:
-                return Done("query_timeout", f"The query timed out after {seconds} s.")
+                return JobResult("query_timeout", f"The query timed out after {seconds} s.")
             if "views" not in job:
-                return Done("runner_failed", "The sandbox exited before it ran a query.", private=str(exc))
-            return Done(
+                return JobResult(
+                    "runner_failed", "The sandbox exited before it ran a query.", private=str(exc)
+                )
+            return JobResult(
                 "query_memory",
                 "The query process exited unexpectedly, probably because it ran out of memory.",
                 private=str(exc),
@@ -227,12 +233,12 @@ class Runner:
         for path in (self._folder / "work").iterdir():
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink()
 
-    def _run(self, job: Run) -> Done:
+    def _run(self, job: QueryJob) -> JobResult:
         if job.extract.answer.sealed_inputs or (job.make is not None and job.make.answer.sealed):
             self._move_to_memory()
         try:
             extract = self._extract(job)
-        except OnDiskError:
+        except SealedDataOnDiskError:
             # No record tells of a version that was sealed in place, by the rules of another coalition.
             self._move_to_memory()
             extract = self._extract(job)
@@ -242,7 +248,7 @@ class Runner:
         done = self._run_over(extract, job)
         return done if done.code else msgspec.structs.replace(done, message=warning)
 
-    def _run_over(self, extract: Extract, job: Run) -> Done:
+    def _run_over(self, extract: Extract, job: QueryJob) -> JobResult:
         views = [(parts, extract.files[asset]) for parts, asset in job.names]
         if job.make is None:
             return self._ask(sql=job.sql, views=views, rows=job.rows, size=job.rows_bytes)
@@ -255,7 +261,7 @@ class Runner:
         finally:
             self._clear_work_folder()
 
-    def _extract(self, job: Run) -> Extract:
+    def _extract(self, job: QueryJob) -> Extract:
         """The extract under a permit. A kept one serves only if it would be made in the same way now."""
         intent = job.extract.answer.intent
         for old_intent in job.outdated:
@@ -269,7 +275,7 @@ class Runner:
             self._forget(old)
         return extract
 
-    def _extract_cache_key(self, job: Run) -> bytes:
+    def _extract_cache_key(self, job: QueryJob) -> bytes:
         """A digest of all that can differ under one intent: a later permit may allow less, and a key may be new."""
         answer = job.extract.answer
         values = permit_values(self._client, answer.intent) if answer.intent else None
@@ -280,7 +286,7 @@ class Runner:
         if intent in self._extracts:
             shutil.rmtree(self._extracts.pop(intent)[1].folder, ignore_errors=True)
 
-    def _make_extract(self, job: Run) -> Extract:
+    def _make_extract(self, job: QueryJob) -> Extract:
         extract = Extract(Path(tempfile.mkdtemp(dir=self._folder / "tables")), self._in_memory)
         try:
             if job.tables:
@@ -292,12 +298,12 @@ class Runner:
         return extract
 
     @contextmanager
-    def _sources(self, first: str = "") -> Generator[list[Source]]:
+    def _sources(self, first: str = "") -> Generator[list[DataSource]]:
         """The places with data, as they are now. Projects come last, because they take seconds to load."""
         paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
         sources = [*sources_at([path for path in paths if not path.endswith(".py")]), *self._projects]
-        places: list[Source] = []
-        places += [_Place(source, places) for source in sources]
+        places: list[DataSource] = []
+        places += [_MoveToFrontSource(source, places) for source in sources]
         try:
             yield places
         finally:

@@ -13,18 +13,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, cast
 
-from comity.node.client import ReadAnswer
-from comity.node.client.result_preview_schemas import Look, Stored
-from comity.node.client.runner_pipe import Opened, RunnerSettings
+from comity.node.client import ReadResponse
+from comity.node.client.result_preview_schemas import ResultPreviewJob, VersionContent
+from comity.node.client.runner_pipe import ExtractTableSpec, RunnerSettings
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import salted
 from comity.protocol.serialization.name_escaping import AssetName, assets_as_written, parts_of
 from comity.steps.engines import table as engine_table
-from comity.steps.engines.adapters.duckdb import DuckDB
-from comity.steps.engines.connections import Target
+from comity.steps.engines.adapters.duckdb import DuckDBEngine
+from comity.steps.engines.connections import ConnectedTable
 from comity.steps.engines.reading import loaded_as
-from comity.steps.lifecycle.reading import KeyOf
+from comity.steps.lifecycle.reading import KeyLookup
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.disk.asset_folder import (
     APART_FOLDER,
@@ -37,15 +37,15 @@ from comity.steps.storage.disk.asset_folder import (
     results_folder,
     salt_beside,
 )
-from comity.steps.storage.disk.large_files import LargeFile, ReadFile
+from comity.steps.storage.disk.large_files import InMemoryFile, LargeFile
 from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_in
 from comity.steps.storage.duckdb.connection import opened
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.duckdb.versions import rows_of
 from comity.steps.storage.exchange.location import name_of
-from comity.steps.storage.interfaces import NO_KEY, UNBOUND, FileError, MeasuredVersion, Slot
+from comity.steps.storage.interfaces import NO_KEY, UNBOUND, AssetPartition, FileError, MeasuredVersion
 from comity.steps.storage.samples_and_previews import is_kept_apart
-from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
+from comity.steps.tables.arrow import ReadLimits, Table, pa, parse_table, written_table
 from comity.steps.tables.csv_cells import as_moments, quoted_in
 from comity.steps.tables.data_frames import of_pandas
 from comity.steps.tables.digest import TableDigest
@@ -65,19 +65,19 @@ SELECT table_schema, table_name, column_name FROM information_schema.columns
 WHERE table_schema NOT IN ('comity', 'comity_versions') ORDER BY ALL
 """
 
-Check: TypeAlias = Callable[[str, int], ReadAnswer]
+ContentCheck: TypeAlias = Callable[[str, int], ReadResponse]
 """Asks the node about the digest and the size of some content."""
 
 
 @dataclass(frozen=True, slots=True)
-class WantedPartition:
+class PartitionLookup:
     """One partition of a table. `way` names the place of results that are kept apart, as `kept_in` does."""
 
-    table: Opened
+    table: ExtractTableSpec
     partition: str
     way: str
-    check: Check
-    key_of: KeyOf | None = None
+    check: ContentCheck
+    key_of: KeyLookup | None = None
 
     @property
     def path(self) -> tuple[str, ...]:
@@ -86,7 +86,7 @@ class WantedPartition:
     def admits(self, content: MeasuredVersion | TableDigest | VersionFile) -> bool:
         return self.check(content.digest, content.size).admitted
 
-    def opened(self, file: VersionFile) -> ReadFile | LargeFile:
+    def opened(self, file: VersionFile) -> InMemoryFile | LargeFile:
         """The plaintext of an admitted file. Raises: FileError: it is sealed, and changed or without a key."""
         if not isinstance(file, SealedFile):
             return file
@@ -99,22 +99,24 @@ class WantedPartition:
         return self.check(UNBOUND.digest, 0).media_type
 
 
-class Source(Protocol):
-    def read(self, wanted: WantedPartition) -> object | None:
+class DataSource(Protocol):
+    def read(self, wanted: PartitionLookup) -> object | None:
         """The table that the node admits; None if this place has none."""
         ...
 
 
-def sources_at(paths: Sequence[str]) -> list[Source]:
+def sources_at(paths: Sequence[str]) -> list[DataSource]:
     """The folders and the files of DuckDB with these paths."""
-    return [_Database(path) if path.is_file() else _Folder(path) for path in map(Path, paths)]
+    return [_DuckDBSource(path) if path.is_file() else _FolderSource(path) for path in map(Path, paths)]
 
 
-def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | bytes | None:
+def file_of(
+    settings: RunnerSettings, job: ResultPreviewJob, version: VersionContent
+) -> OpenFile | bytes | None:
     """The open file of an own version that is in place or kept, or its plaintext. It has the recorded digest."""
     path = AssetName.of_id(job.asset).written_parts
     for root in filter(Path.is_absolute, map(Path, (*settings.data, settings.results))):
-        for place in _Folder(root).places(job.asset, path, job.partition):
+        for place in _FolderSource(root).places(job.asset, path, job.partition):
             for candidate in (results_folder(place) / version.digest, place, *kept_versions(place)):
                 with contextlib.suppress(OSError, FileError):
                     sealed = sealed_in(candidate, file := OpenFile(candidate))
@@ -130,7 +132,7 @@ def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | 
     return None
 
 
-def _shared_file(job: Look, version: Stored) -> bytes | None:
+def _shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes | None:
     """The plaintext of the file that the node keeps for a share. A store keeps waiting results only if it publishes."""
     path = Path(version.shared_file)
     file, keys = OpenFile(path), dict(job.keys)
@@ -143,20 +145,20 @@ def _shared_file(job: Look, version: Stored) -> bytes | None:
     return data if salted(hashlib.sha256(data).hexdigest(), salt) == version.digest else None
 
 
-class _Folder:
+class _FolderSource:
     """Files with their records beside them: of Comity's IO manager, of `comity exec`, and copies of partners."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
         self._files: dict[tuple[str, str], list[Path]] = {}
 
-    def read(self, wanted: WantedPartition) -> object | None:
+    def read(self, wanted: PartitionLookup) -> object | None:
         for path in self.places(wanted.table.asset, wanted.path, wanted.partition, wanted.way):
             file = read_own(path) if wanted.table.is_own and path.suffix != ".csv" else read_whole(path)
             if file is not None and (answer := wanted.check(file.digest, file.size)).admitted:
                 return table_in(
                     wanted.opened(file),
-                    None if wanted.table.is_own else ReadBounds(PARTNER_BYTES_MAX, answer.rows),
+                    None if wanted.table.is_own else ReadLimits(PARTNER_BYTES_MAX, answer.rows),
                 )
         return None
 
@@ -185,7 +187,7 @@ class _Folder:
                     self._files.setdefault((version.asset, version.partition), []).append(file)
 
 
-def table_in(file: ReadFile | LargeFile, bounds: ReadBounds | None = None) -> object:
+def table_in(file: InMemoryFile | LargeFile, bounds: ReadLimits | None = None) -> object:
     """The table in a file of Parquet or CSV that the node has admitted."""
     if isinstance(file, LargeFile) and file.path.suffix != ".csv":
         return ParquetTable(file.opened)
@@ -194,7 +196,7 @@ def table_in(file: ReadFile | LargeFile, bounds: ReadBounds | None = None) -> ob
     return of_pandas(_csv_table(file.data, bounds))
 
 
-def _csv_table(data: bytes, bounds: ReadBounds | None) -> Table:
+def _csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
     """A CSV file with the types that a step gets. As in DuckDB, dates and times without quotes are no texts."""
     frame: Any = parse_table(data, "csv", as_arrow=False, bounds=bounds)
     texts = written_table(data, "csv")
@@ -208,16 +210,16 @@ def _csv_table(data: bytes, bounds: ReadBounds | None) -> Table:
     return pa.table(columns, names=texts.column_names)
 
 
-class _Database:
+class _DuckDBSource:
     """A file of DuckDB: that of Comity's IO manager, or one with a table or view of the asset."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def read(self, wanted: WantedPartition) -> object | None:
+    def read(self, wanted: PartitionLookup) -> object | None:
         own = DuckDBStorage(self._path)
         for storage in (own.apart(wanted.way), own) if is_kept_apart(wanted.way) else (own,):
-            kept = storage.current(Slot(wanted.path, wanted.partition))
+            kept = storage.current(AssetPartition(wanted.path, wanted.partition))
             if kept is not None and wanted.admits(kept.digest):
                 return kept.parsed()
         for name, table in self._candidates(wanted):
@@ -227,13 +229,15 @@ class _Database:
                     return cast("object", table)
                 if is_in_engine(answer.media_type):
                     with opened(self._path, writes=False) as connection:
-                        target = Target(DuckDB(connection), name, engine_table.Table(name, connection))
+                        target = ConnectedTable(
+                            DuckDBEngine(connection), name, engine_table.Table(name, connection)
+                        )
                         content, rows = loaded_as(target, {}, answer.media_type)
                     if wanted.admits(content):
                         return rows
         return None
 
-    def _candidates(self, wanted: WantedPartition) -> Iterator[tuple[tuple[str, str], Table]]:
+    def _candidates(self, wanted: PartitionLookup) -> Iterator[tuple[tuple[str, str], Table]]:
         """The tables and views that are named like the asset, and then those with its columns, as under an alias."""
         columns: dict[tuple[str, str], set[str]] = {}
         with opened(self._path, writes=False) as connection:

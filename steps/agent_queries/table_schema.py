@@ -9,12 +9,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.client import NodeClient, ReadAnswer, ReadForm
-from comity.node.client.runner_pipe import Described
+from comity.node.client import NodeClient, ReadRequest, ReadResponse
+from comity.node.client.runner_pipe import TableToDescribe
 from comity.protocol.serialization.identifiers import PRODUCTION
-from comity.steps.agent_queries.column_types import ColumnTypes
+from comity.steps.agent_queries.column_types import ExtractTypeConverter
 from comity.steps.agent_queries.sandbox_types import selection, type_shown
-from comity.steps.agent_queries.sources import Source, WantedPartition
+from comity.steps.agent_queries.sources import DataSource, PartitionLookup
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.duckdb_types import literal
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
@@ -26,7 +26,7 @@ _WITH_NAMES: Final = ("STRUCT", "UNION")
 
 
 def types_of(
-    wanted: Described, client: NodeClient, sources: Sequence[Source], folder: Path
+    wanted: TableToDescribe, client: NodeClient, sources: Sequence[DataSource], folder: Path
 ) -> dict[str, str]:
     """The types of the permitted columns of a table; none if no source has it. `folder` is out of the sandbox's reach.
 
@@ -35,16 +35,16 @@ def types_of(
     """
     table, (partition,) = wanted.table, wanted.table.partitions
 
-    def check(digest: str, size: int) -> ReadAnswer:
-        answer = client.read(ReadForm("", table.asset, digest, size, partition, realm=wanted.realm))
+    def check(digest: str, size: int) -> ReadResponse:
+        answer = client.read(ReadRequest("", table.asset, digest, size, partition, realm=wanted.realm))
         return replace(answer, admitted=answer.admitted and answer.bound)
 
     way = "staged" if wanted.realm == PRODUCTION else wanted.realm
-    values = (source.read(WantedPartition(table, partition, way, check)) for source in sources)
+    values = (source.read(PartitionLookup(table, partition, way, check)) for source in sources)
     value = next((loaded for loaded in values if loaded is not None), None)
     if value is None:
         return {}
-    types, files = ColumnTypes(wanted.permitted), [str(folder / "rows.parquet")]
+    types, files = ExtractTypeConverter(wanted.permitted), [str(folder / "rows.parquet")]
     rows = _first_rows(types.taken(value))
     with Path(files[0]).open("xb") as file:
         kept = [name for name in rows.column_names if name in wanted.permitted.columns]

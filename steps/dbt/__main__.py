@@ -9,7 +9,7 @@ from pathlib import Path
 
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import note_built
-from comity.steps.dbt.governed_models import HeldModels
+from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.internals import run_dbt, run_dbt_observed
 from comity.steps.dbt.plan import read_plan
 
@@ -22,7 +22,7 @@ def main(arguments: list[str]) -> None:
         if plan.in_audit_mode:
             run_dbt_observed(arguments[1:], partial(note_built, plan))
         else:
-            run_dbt(arguments[1:], HeldModels(plan))
+            run_dbt(arguments[1:], PermitEnforcer(plan))
     except ConfigError as exc:
         # `dagster-dbt` reads dbt's log, and shows its errors in the failure of the step.
         event = {"info": {"level": "error", "name": "Comity", "msg": str(exc)}, "data": {}}

@@ -10,10 +10,10 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from comity.steps.engines.adapters.duckdb import DuckDB
-from comity.steps.engines.adapters.generic_dbapi import Other
-from comity.steps.engines.adapters.postgresql import PostgreSQL
-from comity.steps.engines.adapters.spark import Spark
+from comity.steps.engines.adapters.duckdb import DuckDBEngine
+from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
+from comity.steps.engines.adapters.postgresql import PostgreSQLEngine
+from comity.steps.engines.adapters.spark import SparkEngine
 from comity.steps.engines.engine_base import Engine
 
 WITH_DRIVER: Final = ("duckdb", "postgres")
@@ -23,12 +23,12 @@ _ENUMS: Final = "select oid, typarray from pg_type where typtype = 'e'"
 
 def engine_of(adapter: Any) -> Engine:
     if adapter.type() not in WITH_DRIVER:
-        return _Spark(adapter) if adapter.type() == "spark" else _Other(adapter)
+        return _DbtSparkEngine(adapter) if adapter.type() == "spark" else _DbtGenericEngine(adapter)
     handle = adapter.connections.get_thread_connection().handle
-    return _PostgreSQL(handle) if adapter.type() == "postgres" else DuckDB(handle.cursor())
+    return _DbtPostgreSQLEngine(handle) if adapter.type() == "postgres" else DuckDBEngine(handle.cursor())
 
 
-class _PostgreSQL(PostgreSQL):
+class _DbtPostgreSQLEngine(PostgreSQLEngine):
     def without_labels(self, rows: str) -> dict[str, str]:
         """A masked model is a new table, so its enums can become texts."""
         columns, enums = self.columns(rows), dict[str | None, str]()
@@ -37,7 +37,7 @@ class _PostgreSQL(PostgreSQL):
         return {name: enums[kind] for name, kind in columns.items() if kind in enums}
 
 
-class _Spark(Spark):
+class _DbtSparkEngine(SparkEngine):
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         return list(map(tuple, self.connection.execute(sql, fetch=True)[1].rows))
 
@@ -55,7 +55,7 @@ class _Spark(Spark):
         yield pa.array([value for (value,) in values], pa.string())
 
 
-class _Other(Other):
+class _DbtGenericEngine(GenericDbApiEngine):
     def __init__(self, adapter: Any) -> None:
         super().__init__(adapter)
         self.dialect = self.parser = adapter.type()

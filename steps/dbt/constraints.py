@@ -9,11 +9,11 @@ from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.dbt.internals import Constraint, Model
+    from comity.steps.dbt.internals import Constraint, DbtModel
 
 
 def require_constraints_met(
-    model: Model, columns: Sequence[str], withheld: Collection[str], replaced: Collection[str]
+    model: DbtModel, columns: Sequence[str], withheld: Collection[str], replaced: Collection[str]
 ) -> None:
     """Raise `UnwritableError` if the restricted query violates a constraint on a withheld or replaced column."""
     conflicts: list[str] = []
@@ -41,7 +41,9 @@ def require_constraints_met(
     raise unwritable(NOT_ENFORCEABLE, text)
 
 
-def _is_violated(model: Model, constraint: Constraint, columns: Sequence[str], *, has_withheld: bool) -> bool:
+def _is_violated(
+    model: DbtModel, constraint: Constraint, columns: Sequence[str], *, has_withheld: bool
+) -> bool:
     if has_withheld and constraint.kind != "check":
         return constraint.kind in ("not_null", "primary_key")
     quoted = [model.engine.quote(name) for name in columns]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
-from comity.steps.dbt.plan import BuiltModel, Plan, Results
+from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.enforcement.export_checks import require_no_findings
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_searched
 from comity.steps.engines.contents import EngineRows
@@ -18,15 +18,15 @@ from comity.steps.engines.exports import returned_by
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.dbt.internals import Model
+    from comity.steps.dbt.internals import DbtModel
 
 
-def _has_query(model: Model) -> bool:
+def _has_query(model: DbtModel) -> bool:
     """Whether the engine can describe and run a model's query before the build."""
     return model.kind not in ("seed", "python") and not model.has_header
 
 
-def returned_by_model(model: Model, permitted: PermittedOutput) -> ReturnedColumns:
+def returned_by_model(model: DbtModel, permitted: PermittedOutput) -> ReturnedColumns:
     """The columns that a model would have without its permit. Raises: UnwritableError: its query fails."""
     if not _has_query(model):
         return ReturnedColumns(permitted.asset, list(model.columns_before()))
@@ -37,7 +37,7 @@ def returned_by_model(model: Model, permitted: PermittedOutput) -> ReturnedColum
         return returned_by(model.engine, model.rows, permitted)
 
 
-def require_clean_query(model: Model, permitted: PermittedOutput) -> None:
+def require_clean_query(model: DbtModel, permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if the narrowed query of an export has addresses or numbers in its kept text.
 
     The built relation is searched again: a hook, an older row or a second run of the query may add a value.
@@ -59,13 +59,13 @@ def _as_refusal() -> Generator[None]:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from None
 
 
-def note_built(plan: Plan, model: Model) -> None:
+def note_built(plan: DbtPlan, model: DbtModel) -> None:
     """Write down the columns of an export that dbt has built in audit mode. Nothing here stops the build."""
     permitted = plan.models.get(model.id)
     if permitted is None:
         return
     with contextlib.suppress(Exception), model.committed():
         returned = returned_by(model.engine, model.name, permitted)
-        Results(Path(plan.results)).append(
-            BuiltModel(model.id, "", 0, "", 0, [], "nothing", [], 0, returned=returned)
+        ModelResultsFile(Path(plan.results)).append(
+            ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, returned=returned)
         )

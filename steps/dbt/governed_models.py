@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.sql_tracing.dbt_manifest import dbt_ancestors
@@ -20,11 +20,11 @@ from comity.protocol.bodies.engine_media_types import AS_VIEW
 from comity.protocol.decision_inputs.masked_columns import without_lists
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import require_clean_query, returned_by_model
-from comity.steps.dbt.internals import Model
+from comity.steps.dbt.internals import DbtModel
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
-from comity.steps.dbt.plan import BuiltModel, Plan, Results
+from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.relation_content import relation_content
-from comity.steps.dbt.restricting import Withheld, is_computed, narrow, require_supported
+from comity.steps.dbt.restricting import ModelWithholding, is_computed, narrow, require_supported
 from comity.steps.enforcement.checking import excess_of
 from comity.steps.enforcement.column_names import allowed_names, groups_for
 from comity.steps.enforcement.export_checks import require_list
@@ -39,16 +39,16 @@ from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
 
 
-class HeldModels:
+class PermitEnforcer:
     """The plan of a run, and what was withheld so far. Implements `ModelHolder`; dbt calls it from several threads."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: DbtPlan) -> None:
         self.left_out = frozenset(plan.left_out)
         self._plan = plan
-        self._results = Results(Path(plan.results))
+        self._results = ModelResultsFile(Path(plan.results))
         self._lock = threading.Lock()
-        self._withheld: defaultdict[str, Withheld] = defaultdict(Withheld)
-        self._problems: dict[str, TermForm] = {}
+        self._withheld: defaultdict[str, ModelWithholding] = defaultdict(ModelWithholding)
+        self._problems: dict[str, CodedReason] = {}
         self._returned: dict[str, ReturnedColumns] = {}
         self._set_aside: dict[str, str] = {}
         self._grown: dict[str, bool] = {}
@@ -83,18 +83,18 @@ class HeldModels:
                     raise ConfigError(f"{path} was modified while dbt was reading it")
         except ConfigError as exc:
             cause = _drift_cause(str(exc))
-            self._write(BuiltModel(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
+            self._write(ModelResult(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
             return cause.message
         return ""
 
-    def before(self, model: Model) -> None:
+    def before(self, model: DbtModel) -> None:
         """Narrow the query of a model to its permit. Each batch of a microbatch model is narrowed by itself.
 
         Raises:
             DbtRuntimeError: the permit refuses the model, or nobody has asked for it.
         """
         if problem := self._plan.stopped.get(model.id):
-            self._write(BuiltModel(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
+            self._write(ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
             raise model.refusal(f"Comity: {problem.message}")
         permitted = self._plan.models.get(model.id)
         if permitted is None:
@@ -138,7 +138,7 @@ class HeldModels:
             so_far.columns |= withheld.columns
             so_far.rows += withheld.rows
 
-    def after(self, model: Model, *, built: bool = True) -> None:
+    def after(self, model: DbtModel, *, built: bool = True) -> None:
         """Check what was built against its permit, and write down its content.
 
         Raises:
@@ -170,7 +170,7 @@ class HeldModels:
             content = replace(content, media_type=content.media_type + AS_VIEW)
         withheld = self._withheld[model.id]
         self._write(
-            BuiltModel(
+            ModelResult(
                 model.id,
                 content.digest,
                 content.size,
@@ -191,7 +191,7 @@ class HeldModels:
             )
         )
 
-    def explain(self, model: Model, error: Exception) -> str:
+    def explain(self, model: DbtModel, error: Exception) -> str:
         """Name the columns in an error that permits withhold from the model, or have withheld from its parents."""
         if model.id in self._problems:
             return ""
@@ -221,7 +221,7 @@ class HeldModels:
             )
         return "; ".join(lacking)
 
-    def _values_of(self, model: Model) -> PermitValues | None:
+    def _values_of(self, model: DbtModel) -> PermitValues | None:
         """The keys and lists for a model. A list does not count as met after a table that has kept older rows."""
         values = self._plan.values
         if values is None or not any(map(self._grown.get, dbt_ancestors(self._graph, model.parents))):
@@ -232,25 +232,25 @@ class HeldModels:
         }
         return replace(values, earlier=earlier)
 
-    def _withheld_above(self, model: Model) -> set[str]:
+    def _withheld_above(self, model: DbtModel) -> set[str]:
         """The columns that this run has withheld from the models that a growing table is made from."""
         with self._lock:
             withheld = {name: set(part.columns) for name, part in self._withheld.items() if part.columns}
         above = dbt_ancestors(self._graph, model.parents) if withheld and model.keeps_table else ()
         return {column for name in above for column in withheld.get(name, ())}
 
-    def _refuse(self, model: Model, cause: TermForm, *more: str) -> Exception:
+    def _refuse(self, model: DbtModel, cause: CodedReason, *more: str) -> Exception:
         asset = self._plan.models[model.id].asset
         message = " ".join([f"{asset}: {as_sentence(cause.message)}", *more])
-        problem = TermForm(cause.code, {"asset": asset, **cause.parameters}, message=message)
+        problem = CodedReason(cause.code, {"asset": asset, **cause.parameters}, message=message)
         with self._lock:
             known = self._problems.setdefault(model.id, problem)
         if known is problem:
-            refused = BuiltModel(model.id, "", 0, "", 0, [], "nothing", [], 0, problem)
+            refused = ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, problem)
             self._write(replace(refused, returned=self._returned.get(model.id)))
         return model.refusal(f"Comity: {problem.message}")
 
-    def _write(self, built: BuiltModel) -> None:
+    def _write(self, built: ModelResult) -> None:
         with self._lock:
             self._results.append(built)
 
@@ -264,9 +264,9 @@ def _require_decided(model: str, lists: list[dict[str, str]], decided: list[dict
             )
 
 
-def _drift_cause(change: str) -> TermForm:
+def _drift_cause(change: str) -> CodedReason:
     cure = "Run `dbt parse`, reload the definitions, and start a new run."
-    return TermForm(
+    return CodedReason(
         "context_drifted",
         message=(
             f"The dbt project has changed since Comity hashed it for this step: {as_sentence(change)} {cure}"
@@ -274,7 +274,7 @@ def _drift_cause(change: str) -> TermForm:
     )
 
 
-def _take_out_of_use(model: Model, permitted: PermittedOutput) -> str:
+def _take_out_of_use(model: DbtModel, permitted: PermittedOutput) -> str:
     """Set aside a built relation that exceeds its permit. Returns a sentence that says what is left."""
     if not model.has_driver:
         place, rest = model.withhold((), ""), "There is no longer a table with the model's name."
@@ -286,7 +286,7 @@ def _take_out_of_use(model: Model, permitted: PermittedOutput) -> str:
     return f"The unrestricted data was moved to {place}. {rest}" if place else "The view was dropped."
 
 
-def _withhold(model: Model, permitted: PermittedOutput) -> str:
+def _withhold(model: DbtModel, permitted: PermittedOutput) -> str:
     """Take out of a table what the permit withholds. Returns the name of a table that has all of it.
 
     The name is empty for a view, which is dropped.
@@ -317,7 +317,7 @@ def _is_limited(permitted: PermittedOutput) -> bool:
     )
 
 
-def _excess(model: Model, permitted: PermittedOutput) -> TermForm | None:
+def _excess(model: DbtModel, permitted: PermittedOutput) -> CodedReason | None:
     """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
     with model.engine.shielded(f"Cannot check {model.name}", hides=bool(permitted.obligations)):
         return excess_of(BuiltRelation(model), permitted) if _is_limited(permitted) else None
@@ -326,7 +326,7 @@ def _excess(model: Model, permitted: PermittedOutput) -> TermForm | None:
 class BuiltRelation(EngineRows):
     """The table or view of a model. No permit has to list the columns that dbt adds by itself."""
 
-    def __init__(self, model: Model) -> None:
+    def __init__(self, model: DbtModel) -> None:
         super().__init__(model.engine, model.name, "added_to")
         self._own = model.own_columns
 

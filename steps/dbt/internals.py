@@ -19,7 +19,7 @@ from importlib.metadata import PackageNotFoundError, version
 from inspect import signature
 from typing import Any, Final, Protocol
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.adapters import WITH_DRIVER, engine_of
 from comity.steps.engines.engine_base import LOWER, Engine
@@ -112,7 +112,7 @@ class Constraint:
     expression: str
 
 
-class Model:
+class DbtModel:
     """A model, seed or snapshot that dbt builds, and the connection through which it does so."""
 
     def __init__(self, adapter: Any, node: Any, context: dict[str, Any]) -> None:
@@ -321,7 +321,7 @@ class Model:
         return str(self._adapter.Relation.create_from(self._adapter.config, self._node))
 
     @property
-    def dataset(self) -> DatasetForm | None:
+    def dataset(self) -> DatasetLocation | None:
         """The name that OpenLineage's dbt integration gives the relation."""
         profile, node = self._adapter.config.credentials, self._node
         if profile.type == "postgres":
@@ -425,7 +425,7 @@ def _suffixed(name: str, ending: str) -> str:
     return name.encode()[: _NAME_BYTES_MAX - len(ending)].decode(errors="ignore") + ending
 
 
-class ModelHolder(Protocol):
+class ModelEnforcer(Protocol):
     """Holds models to their permits while dbt builds them."""
 
     @property
@@ -437,20 +437,20 @@ class ModelHolder(Protocol):
         """Why nothing of a parsed project may run; otherwise an empty text. `macros` has each package and file."""
         ...
 
-    def before(self, model: Model) -> None:
+    def before(self, model: DbtModel) -> None:
         """Narrow a model that dbt is about to build, or refuse it."""
         ...
 
-    def after(self, model: Model, *, built: bool = True) -> None:
+    def after(self, model: DbtModel, *, built: bool = True) -> None:
         """Check and measure what dbt built, or say why it built nothing."""
         ...
 
-    def explain(self, model: Model, error: Exception) -> str:
+    def explain(self, model: DbtModel, error: Exception) -> str:
         """Why the database rejected the query of a model, if a permit is the reason. Otherwise an empty text."""
         ...
 
 
-def run_dbt(arguments: list[str], holder: ModelHolder) -> None:
+def run_dbt(arguments: list[str], holder: ModelEnforcer) -> None:
     """Run dbt's own command line, which ends the process with dbt's exit status. Raises as `check_dbt`."""
     check_dbt()
     hold_models(holder)
@@ -460,12 +460,12 @@ def run_dbt(arguments: list[str], holder: ModelHolder) -> None:
     cli(arguments, prog_name="dbt")
 
 
-def run_dbt_observed(arguments: list[str], after: Callable[[Model], None]) -> None:
+def run_dbt_observed(arguments: list[str], after: Callable[[DbtModel], None]) -> None:
     """Run dbt's own command line, and call `after` for each built model. A dbt that does not fit only runs."""
 
     def build(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
         result = original()
-        after(Model(given["self"].adapter, given["model"], given["context"]))
+        after(DbtModel(given["self"].adapter, given["model"], given["context"]))
         return result
 
     with suppress(ConfigError):
@@ -521,7 +521,7 @@ def _refuse_command(name: str, *_: object, **__: object) -> None:
     raise ClickException(f"Comity cannot enforce permits with `dbt {name}`. Use `dbt build` or `dbt run`.")
 
 
-def hold_models(holder: ModelHolder) -> None:
+def hold_models(holder: ModelEnforcer) -> None:
     """Let a holder see each selection and each model of this process."""
     run = import_module("dbt.task.run")
 
@@ -538,7 +538,7 @@ def hold_models(holder: ModelHolder) -> None:
         return selected - out - below
 
     def build(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
-        model = Model(arguments["self"].adapter, arguments["model"], arguments["context"])
+        model = DbtModel(arguments["self"].adapter, arguments["model"], arguments["context"])
         try:
             with model.reported():
                 holder.before(model)
@@ -557,7 +557,7 @@ def hold_models(holder: ModelHolder) -> None:
         result = original()
         adapter, node = arguments["self"].adapter, arguments["model"]
         # The batches have closed the connection of this thread.
-        model = Model(adapter, node, {})
+        model = DbtModel(adapter, node, {})
         with adapter.connection_named(node.unique_id, node), model.reported():
             # Without a batch, there may be no table.
             holder.after(model, built=str(result.status) != "error" and model.relation() is not None)
@@ -568,7 +568,7 @@ def hold_models(holder: ModelHolder) -> None:
         try:
             return original()
         except Exception as exc:
-            reason = holder.explain(Model(arguments["self"].adapter, node, {}), exc)
+            reason = holder.explain(DbtModel(arguments["self"].adapter, node, {}), exc)
             if not reason:
                 raise
             # Nobody can test a column that is withheld. The models are as they should be, so the run goes on.
@@ -593,7 +593,7 @@ def hold_models(holder: ModelHolder) -> None:
         _replace(run.ModelRunner, _SECOND_NAME, _latest_view_name)
 
 
-def _require_as_measured(holder: ModelHolder, manifest: Any) -> None:
+def _require_as_measured(holder: ModelEnforcer, manifest: Any) -> None:
     """Raises: DbtRuntimeError: dbt has parsed other files than those that the members have decided on."""
     # Generic tests are macros, too.
     macros = (macro for macro in manifest.macros.values() if not macro.name.startswith("test_"))

@@ -16,10 +16,10 @@ from comity.steps.engines.lost_classes import key_of, keys_in, sources_of, with_
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.dbt.internals import Model
+    from comity.steps.dbt.internals import DbtModel
 
 
-def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedOutput:
+def without_lost_classes(model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
     """The plan of a model, which also withholds the columns that turn out to be made from a withheld class.
 
     Raises:
@@ -51,7 +51,7 @@ def _cure(data_class: str) -> str:
     )
 
 
-def require_classed_history(model: Model, permitted: PermittedOutput, lacking: Collection[str]) -> None:
+def require_classed_history(model: DbtModel, permitted: PermittedOutput, lacking: Collection[str]) -> None:
     """Raise `UnwritableError` if only older rows fill a column that is withheld upstream and has no class here.
 
     `lacking` has the columns that this run has withheld from the model's ancestors. A permit that lists columns passes.
@@ -72,7 +72,7 @@ def require_classed_history(model: Model, permitted: PermittedOutput, lacking: C
             )
 
 
-def _is_filled(model: Model, name: str) -> bool:
+def _is_filled(model: DbtModel, name: str) -> bool:
     """Whether today's query has values for a column, as from another input."""
     if model.kind == "python" or model.has_header:
         return False

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import msgspec
 
-from comity.node.client import PermittedOutput, SourcesForm, TermForm
+from comity.node.client import CodedReason, PermittedOutput, SourceManifest
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class DbtPlan:
     """The permits of one run of dbt. Models in neither collection are refused.
 
     Attributes:
@@ -35,13 +35,13 @@ class Plan:
     results: str
     values: PermitValues | None = None
     without_digest: list[str] = field(default_factory=list[str])
-    sources: SourcesForm = field(default_factory=SourcesForm)
+    sources: SourceManifest = field(default_factory=SourceManifest)
     in_audit_mode: bool = False
-    stopped: dict[str, TermForm] = field(default_factory=dict[str, TermForm])
+    stopped: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
 
 
 @dataclass(frozen=True, slots=True)
-class BuiltModel:
+class ModelResult:
     """A governed model that was built, or refused because of its permit.
 
     The fields from `digest` to `bound_by` are those of `storage.port.MeasuredVersion`.
@@ -67,9 +67,9 @@ class BuiltModel:
     bound_by: str
     columns_withheld: list[str]
     rows_withheld: int
-    problem: TermForm | None = None
+    problem: CodedReason | None = None
     set_aside: str = ""
-    dataset: DatasetForm | None = None
+    dataset: DatasetLocation | None = None
     keeps_rows: bool = False
     warnings: list[str] = field(default_factory=list[str])
     returned: ReturnedColumns | None = None
@@ -80,15 +80,15 @@ def open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def write_plan(path: Path, plan: Plan) -> None:
+def write_plan(path: Path, plan: DbtPlan) -> None:
     with open(path, "wb", opener=open_private) as file:
         file.write(msgspec.json.encode(plan))
 
 
-def read_plan(path: Path) -> Plan:
+def read_plan(path: Path) -> DbtPlan:
     """Read a plan, or raise `ConfigError`. A file with keys or lists is removed."""
     try:
-        plan = msgspec.json.decode(path.read_bytes(), type=Plan)
+        plan = msgspec.json.decode(path.read_bytes(), type=DbtPlan)
         if plan.values is not None:
             path.unlink()
     except (OSError, msgspec.DecodeError) as exc:
@@ -96,20 +96,20 @@ def read_plan(path: Path) -> Plan:
     return plan
 
 
-class Results:
+class ModelResultsFile:
     """The lines that processes of dbt have written about what they built. Each line is read once."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._read = 0
-        self._built: dict[str, BuiltModel] = {}
+        self._built: dict[str, ModelResult] = {}
 
-    def append(self, built: BuiltModel) -> None:
+    def append(self, built: ModelResult) -> None:
         """Append a whole line at once."""
         with open(self.path, "ab", buffering=0, opener=open_private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
 
-    def so_far(self) -> dict[str, BuiltModel]:
+    def so_far(self) -> dict[str, ModelResult]:
         """The results by dbt's unique ids. A model's last line counts. An unreadable file raises `ConfigError`."""
         try:
             with self.path.open("rb") as file:
@@ -117,7 +117,7 @@ class Results:
                 for line in file:
                     if not line.endswith(b"\n"):
                         break
-                    built = msgspec.json.decode(line, type=BuiltModel)
+                    built = msgspec.json.decode(line, type=ModelResult)
                     self._built[built.model] = built
                     self._read += len(line)
         except FileNotFoundError:

@@ -22,24 +22,24 @@ from comity.steps.enforcement.obligations import (
     counts_persons,
     needs_adapter,
 )
-from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.restricting import restrict_query, withheld_columns
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.dbt.internals import Model
+    from comity.steps.dbt.internals import DbtModel
 
 
 @dataclass(slots=True)
-class Withheld:
+class ModelWithholding:
     """The columns and the number of rows that a permit kept from a model."""
 
     columns: set[str] = field(default_factory=set[str])
     rows: int = 0
 
 
-def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
+def narrow(model: DbtModel, permitted: PermittedOutput) -> ModelWithholding:
     """Change the query of a model so that it has only permitted columns, rows and values.
 
     Raises:
@@ -47,7 +47,7 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     """
     if model.kind in ("seed", "python"):
         _require_whole(model, permitted)
-        return Withheld()
+        return ModelWithholding()
     require_anew(model, permitted)
     model.run_pre_hooks()
     engine = model.engine
@@ -58,7 +58,7 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from exc
     withheld = set(withheld_columns(engine, types, permitted))
     if not withheld and not permitted.obligations:
-        return Withheld()
+        return ModelWithholding()
     if not engine.can_restrict:
         raise _unsupported(model, f"does not allow column {min(withheld)!r}")
     if keys := sorted(name for name in withheld if engine.folded(name) in model.keys):
@@ -82,7 +82,7 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
         raise
     except EngineFailedError as exc:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from None
-    return Withheld(withheld, removed)
+    return ModelWithholding(withheld, removed)
 
 
 def is_computed(permitted: PermittedOutput) -> bool:
@@ -90,7 +90,7 @@ def is_computed(permitted: PermittedOutput) -> bool:
     return changes_values(permitted) or counts_persons(permitted)
 
 
-def _query_for_view(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
+def _query_for_view(model: DbtModel, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
     """A permitted query that a view can keep, and the number of rows that it leaves out."""
     part = restrict_query(model.engine, model.rows, permitted, lasts=True)
     if model.has_contract or model.dialect != "duckdb":
@@ -100,7 +100,7 @@ def _query_for_view(model: Model, permitted: PermittedOutput, shape: Collection[
     return part.select(shape), part.rows_removed(part.rows)
 
 
-def _query_from_table(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
+def _query_from_table(model: DbtModel, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
     """As `_query_for_view`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
     engine, exists = model.engine, getattr(model.relation(), "type", "") == "table"
     try:
@@ -111,13 +111,13 @@ def _query_from_table(model: Model, permitted: PermittedOutput, shape: Collectio
         # After an error, the engine may take no statement. The rollback then drops the tables.
         with suppress(Exception):
             engine.drop_temporaries()
-        if isinstance(engine, DuckDB):
+        if isinstance(engine, DuckDBEngine):
             engine.drop_functions()
     engine.temporaries.append(table)
     return f"select * from {table}", part.rows_removed(table)
 
 
-def require_supported(model: Model, permitted: PermittedOutput) -> None:
+def require_supported(model: DbtModel, permitted: PermittedOutput) -> None:
     """Check that a permit can be applied with the adapter of a model. Raises: UnwritableError: it cannot."""
     if model.has_driver:
         return
@@ -127,7 +127,7 @@ def require_supported(model: Model, permitted: PermittedOutput) -> None:
         raise _unsupported(model, "withholds some of the model's data")
 
 
-def _unsupported(model: Model, what: str) -> UnwritableError:
+def _unsupported(model: DbtModel, what: str) -> UnwritableError:
     cure = (
         "Use dbt-duckdb or dbt-postgres. For Spark and Snowflake, use a Python asset that returns a"
         " comity.Query."
@@ -143,7 +143,7 @@ def _value_codes(permitted: PermittedOutput) -> str:
     return ", ".join(codes)
 
 
-def require_anew(model: Model, permitted: PermittedOutput) -> None:
+def require_anew(model: DbtModel, permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if the permit changes values or counts persons, unless dbt builds the table anew.
 
     Nobody can tell whether older rows meet today's permit. The query may use neither its own table nor a `sql_header`.
@@ -170,7 +170,7 @@ def require_anew(model: Model, permitted: PermittedOutput) -> None:
     raise unwritable(NOT_ENFORCEABLE, text)
 
 
-def _require_whole(model: Model, permitted: PermittedOutput) -> None:
+def _require_whole(model: DbtModel, permitted: PermittedOutput) -> None:
     """Refuse a seed or Python model, unless its columns are known and all allowed, and the permit has no obligation."""
     names = model.columns_before()
     require_decided(names, permitted)

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.protocol.decision_inputs.value_obligations import CONDITIONS, Change
+from comity.protocol.decision_inputs.value_obligations import CONDITIONS, ColumnObligation
 from comity.steps.enforcement.column_names import (
     FoldName,
     allowed_names,
@@ -25,8 +25,8 @@ from comity.steps.enforcement.column_names import (
     require_columns,
 )
 from comity.steps.enforcement.export_checks import (
-    Findings,
-    TableSearch,
+    ContactFindings,
+    ExportPiiScanner,
     columns_to_search,
     require_decided,
     require_list,
@@ -46,7 +46,7 @@ from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
 
-Rows: TypeAlias = Literal["restricted", "added_to", "older", "written"]
+RowOrigin: TypeAlias = Literal["restricted", "added_to", "older", "written"]
 """The origin of a result's rows. It decides about obligations that the result cannot show.
 
 - `restricted`: Comity has applied the permit to all rows. Conditions are not tested again.
@@ -57,7 +57,7 @@ Rows: TypeAlias = Literal["restricted", "added_to", "older", "written"]
 
 
 @dataclass
-class Result:
+class TableToCheck:
     """A table that is to get a record. A store that has to be looked at in another way overrides the methods.
 
     Attributes:
@@ -68,7 +68,7 @@ class Result:
 
     names: Sequence[str]
     parts: Callable[[Sequence[str]], Iterable[Table]] | None = None
-    rows: Rows = "restricted"
+    rows: RowOrigin = "restricted"
     folded: FoldName = exact
     withheld: Sequence[str] = ()
     what: str = "The written data"
@@ -90,7 +90,7 @@ class Result:
                 f"{self.what} contains columns that the permit does not allow: {shown}.",
             )
 
-    def meets(self, change: Change, values: PermitValues) -> bool:
+    def meets(self, change: ColumnObligation, values: PermitValues) -> bool:
         """Whether all rows meet a condition, or have the form of a replacement."""
         from comity.steps.enforcement.masking import meets
 
@@ -106,11 +106,11 @@ class Result:
         parts = (with_persons(part, [obliged]) for part in self.parts_of(sorted(set(obliged.columns))))
         return sum(report.rows for report in counted(parts, [obliged]).withheld)
 
-    def findings(self, permitted: PermittedOutput) -> Findings:
+    def findings(self, permitted: PermittedOutput) -> ContactFindings:
         """The addresses and numbers in an export's kept text. Nothing is found in rows that nobody has seen."""
         if not columns_to_search(self.names, permitted):
             return {}
-        search = TableSearch(self.names, permitted)
+        search = ExportPiiScanner(self.names, permitted)
         for part in self.parts_of(search.names):
             search.add(part)
         return search.findings()
@@ -119,12 +119,12 @@ class Result:
         return self.parts(names) if self.parts is not None else ()
 
 
-def result_in(table: Table, rows: Rows = "restricted") -> Result:
+def result_in(table: Table, rows: RowOrigin = "restricted") -> TableToCheck:
     """A table in memory, as a result."""
-    return Result(table.column_names, lambda names: [table.select(names)], rows)
+    return TableToCheck(table.column_names, lambda names: [table.select(names)], rows)
 
 
-def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
+def require_within(result: TableToCheck, permitted: PermittedOutput) -> list[str]:
     """Check a result against its permit. Returns the names of its columns for the record.
 
     Raises:
@@ -154,7 +154,7 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
     return list(allowed.values())
 
 
-def excess_of(result: Result, permitted: PermittedOutput) -> TermForm | None:
+def excess_of(result: TableToCheck, permitted: PermittedOutput) -> CodedReason | None:
     """The cause for which `require_within` refuses a result; None if it passes."""
     try:
         require_within(result, permitted)
@@ -163,7 +163,7 @@ def excess_of(result: Result, permitted: PermittedOutput) -> TermForm | None:
     return None
 
 
-def _require_checkable_without_rows(result: Result, permitted: PermittedOutput) -> None:
+def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOutput) -> None:
     """Refuse unseen rows if the permit has obligations, or if it restricts and the columns are unknown, too."""
     if permitted.obligations:
         asked = "; ".join(term.in_words() for term in permitted.obligations)
@@ -183,7 +183,9 @@ def _require_checkable_without_rows(result: Result, permitted: PermittedOutput) 
         )
 
 
-def _require_changes_applied(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
+def _require_changes_applied(
+    result: TableToCheck, allowed: Mapping[str, str], permitted: PermittedOutput
+) -> None:
     """Check that replaced columns have the form of their replacement, and that the rows meet the permit's conditions.
 
     A condition is not tested if Comity has filtered all rows, or if its column is withheld or replaced. In the second
@@ -223,7 +225,7 @@ def _require_changes_applied(result: Result, allowed: Mapping[str, str], permitt
             raise unwritable("staged_values_not_permitted", f"{result.what} {problem}", column=change.column)
 
 
-def _require_groups(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
+def _require_groups(result: TableToCheck, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
     """Check that the columns of a result show no group that is too small, and no count that is too low.
 
     Groups by a withheld column were counted before that column was removed. So were persons whose ids the permit
@@ -255,7 +257,7 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
             raise unwritable("staged_rows_not_permitted", problem, column=testable.column)
 
 
-def _require_shown(obligation: Change | CountObligation, *, is_shown: bool) -> None:
+def _require_shown(obligation: ColumnObligation | CountObligation, *, is_shown: bool) -> None:
     if not is_shown:
         raise unwritable(
             NOT_ENFORCEABLE,

@@ -23,7 +23,7 @@ from comity.protocol.decision_inputs.value_obligations import (
     CLASS_KEYS,
     CONDITIONS,
     REPLACEMENTS,
-    Change,
+    ColumnObligation,
     columns_of,
 )
 from comity.steps.enforcement.obligations import (
@@ -96,7 +96,7 @@ def named(names: Iterable[str], column: str) -> list[str]:
     return [name for name in names if any_case(name) == any_case(column)]
 
 
-def changes_of_columns(names: Collection[str], permitted: PermittedOutput) -> list[Change]:
+def changes_of_columns(names: Collection[str], permitted: PermittedOutput) -> list[ColumnObligation]:
     """The conditions and then the replacements of those columns that a table has, with the table's names for them."""
     changes = changes_in(permitted.obligations, names)
     return [replace(change, column=name) for change in changes for name in named(names, change.column)]
@@ -125,7 +125,9 @@ def require_classes(names: Collection[str], permitted: PermittedOutput, what: st
             )
 
 
-def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Collection[str]) -> list[Change]:
+def changes_for(
+    names: Collection[str], permitted: PermittedOutput, needed: Collection[str]
+) -> list[ColumnObligation]:
     """The changes to make in a table: all conditions, and the replacements of the columns that are needed.
 
     A condition always needs its column. If the permit lists no columns, a value could get through under another name.
@@ -152,13 +154,15 @@ def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Coll
     return [change for change in changes if change.code in CONDITIONS or change.column in needed]
 
 
-def _require_column_of(change: Change, names: Collection[str], advice: str = "") -> None:
+def _require_column_of(change: ColumnObligation, names: Collection[str], advice: str = "") -> None:
     if not named(names, change.column):
         problem = f"The permit requires {change.code} on {change.column!r}, but the table has no such column."
         raise unwritable("obligation_column_missing", problem + advice, column=change.column)
 
 
-def _require_no_joined_copy(change: Change, names: Collection[str], replaced: Collection[str]) -> None:
+def _require_no_joined_copy(
+    change: ColumnObligation, names: Collection[str], replaced: Collection[str]
+) -> None:
     """Check that no column such as `email_x` would keep the values that are replaced in `email`."""
     for name in names:
         if name not in replaced and any_case(change.column) in stems(any_case(name)):

@@ -19,7 +19,7 @@ import numpy as np
 from comity.steps.enforcement import chance_matches
 from comity.steps.tables.arrow import pa, shows_no_value
 from comity.steps.tables.column_values import (
-    Column,
+    LazyColumn,
     has_any,
     hashes_of,
     is_number_or_time,
@@ -58,7 +58,7 @@ class InputColumn:
     is_classed: bool = False
     parts: list[Any] = field(default_factory=list[Any])
     """The hashes of the rows of each partition."""
-    unhashed: deque[Column] = field(default_factory=deque[Column])
+    unhashed: deque[LazyColumn] = field(default_factory=deque[LazyColumn])
     _counts: tuple[Any, Any] | None = None
 
     def hash_next(self) -> None:
@@ -138,10 +138,10 @@ class LoadedColumns:
 
     def __init__(self) -> None:
         self.columns: dict[tuple[str, str], InputColumn] = {}
-        self._kept = deque[tuple[InputColumn, Column, list[Any]]]()
+        self._kept = deque[tuple[InputColumn, LazyColumn, list[Any]]]()
         self._kept_cells = 0
 
-    def add(self, asset: str, columns: Iterable[Column], is_classed: Callable[[str], bool]) -> None:
+    def add(self, asset: str, columns: Iterable[LazyColumn], is_classed: Callable[[str], bool]) -> None:
         """Remember one loaded table. Classed columns are hashed now, and the others only when they are needed."""
         self._shrink()
         classed: list[Any] = []
@@ -171,7 +171,7 @@ class LoadedColumns:
 
 
 @dataclass(frozen=True, slots=True)
-class Match:
+class CopyMatch:
     """A column of an output that has `all` or `some` of its values from a source, or of which nobody can tell."""
 
     column: str
@@ -245,7 +245,7 @@ class OutputColumn:
             zip(self._values(places).to_pylist(), source.are_rare(self.distinct[places]), strict=True)
         )
 
-    def matches(self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]) -> Iterator[Match]:
+    def matches(self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]) -> Iterator[CopyMatch]:
         """Yield the sources of the column's values, unless chance or `others` explain the shared values.
 
         A whole copy has `NEARLY_ALL` distinct values from its source. Partial copies are searched for only if no source
@@ -260,23 +260,25 @@ class OutputColumn:
         whole = {source: mask for source, mask in shared.items() if self._share(mask) >= NEARLY_ALL}
         has_no_values = len(self.rows) + self._other_values == 0
         if has_no_values:
-            yield from (Match(self.name, source, "all") for source in earlier if not source.distinct)
+            yield from (CopyMatch(self.name, source, "all") for source in earlier if not source.distinct)
         for source, mask in shared.items():
             excusing = [other for other in others if not other.repeats(source)]
             if source in earlier and self._is_still_copy(mask, excusing):
                 whole[source] = mask
-                yield Match(self.name, source, "all")
+                yield CopyMatch(self.name, source, "all")
             elif source in whole:
                 extent = self._extent_of_copy(source, mask, excusing)
                 if extent:
-                    yield Match(self.name, source, extent)
+                    yield CopyMatch(self.name, source, extent)
         if not whole:
             yield from self._partial_matches(shared, others)
         for source in dict.fromkeys(self._in_prose):
             if source not in whole:
-                yield Match(self.name, source, "some")
+                yield CopyMatch(self.name, source, "some")
 
-    def _partial_matches(self, shared: dict[InputColumn, Any], others: Sequence[InputColumn]) -> list[Match]:
+    def _partial_matches(
+        self, shared: dict[InputColumn, Any], others: Sequence[InputColumn]
+    ) -> list[CopyMatch]:
         """The sources of a part of the values. If together they give nearly all values, each counts as `all`."""
         parts = {
             source: mask for source, mask in shared.items() if self._is_partial_copy(source, mask, others)
@@ -285,7 +287,7 @@ class OutputColumn:
             return []
         # Code may take each value from one of several columns.
         is_made_of_parts = self._share(np.logical_or.reduce(list(parts.values()))) >= NEARLY_ALL
-        return [Match(self.name, source, "all" if is_made_of_parts else "some") for source in parts]
+        return [CopyMatch(self.name, source, "all" if is_made_of_parts else "some") for source in parts]
 
     def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
         """Whether an earlier copy is still a copy. Other columns may have a few of its values by chance."""
@@ -404,11 +406,11 @@ def _source_of_name(name: str, sources: Iterable[InputColumn]) -> InputColumn | 
 
 @shows_no_value
 def matches(
-    columns: Iterable[Column],
+    columns: Iterable[LazyColumn],
     loaded: Sequence[InputColumn],
     sources_of: Callable[[str], Sequence[InputColumn]],
     earlier_of: Callable[[str], Sequence[InputColumn]] = lambda _: (),
-) -> list[Match]:
+) -> list[CopyMatch]:
     """Compare the columns of an output with the loaded ones.
 
     Args:
@@ -434,8 +436,8 @@ def matches(
         for place, leaf in enumerate(leaves_of(column.read())):
             compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add(leaf)
     if is_empty:
-        return [Match(name, source, "all") for name, _ in compared for source in earlier_of(name)]
-    copies: list[Match] = []
+        return [CopyMatch(name, source, "all") for name, _ in compared for source in earlier_of(name)]
+    copies: list[CopyMatch] = []
     for output in compared.values():
         others = [other for other in loaded if other not in output.sources]
         copies.extend(output.matches(others, earlier_of(output.name)))

@@ -22,7 +22,7 @@ from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
 
-Findings: TypeAlias = Mapping[str, Mapping[ContactKind, int]]
+ContactFindings: TypeAlias = Mapping[str, Mapping[ContactKind, int]]
 """By column: the number of distinct values of each kind."""
 COLUMNS_NAMED_MAX: Final = 60
 """Most columns that one of these errors names: those of a usual table. The review shows all."""
@@ -167,7 +167,7 @@ def harmless_in(permitted: PermittedOutput) -> list[str]:
     return permitted.export.harmless if permitted.export is not None else []
 
 
-def require_no_findings(findings: Findings, permitted: PermittedOutput) -> None:
+def require_no_findings(findings: ContactFindings, permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if the search has found a value. That makes its column personal."""
     if not findings:
         return
@@ -196,9 +196,9 @@ def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput
     if permitted.export is None or permitted.export.kind != "any":
         return
     from comity.steps.tables.arrow import pa
-    from comity.steps.tables.contact_values import ContactSearch
+    from comity.steps.tables.contact_values import PiiScanner
 
-    search = ContactSearch(harmless_in(permitted))
+    search = PiiScanner(harmless_in(permitted))
     search.add(pa.array(permitted.allowed(names), pa.large_string()))
     if kind := next(iter(search.findings()), None):
         text = (
@@ -208,14 +208,14 @@ def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput
         raise unwritable("personal_kept", text, asset=permitted.asset)
 
 
-class TableSearch:
+class ExportPiiScanner:
     """The search of some columns of an export, batch by batch."""
 
     def __init__(self, names: Iterable[str], permitted: PermittedOutput) -> None:
-        from comity.steps.tables.contact_values import ContactSearch
+        from comity.steps.tables.contact_values import PiiScanner
 
         self.names, self._permitted = columns_to_search(names, permitted), permitted
-        self._searches = {name: ContactSearch(harmless_in(permitted)) for name in self.names}
+        self._searches = {name: PiiScanner(harmless_in(permitted)) for name in self.names}
 
     def add(self, table: Table) -> None:
         for name in self.names:
@@ -223,7 +223,7 @@ class TableSearch:
             if name in table.column_names:
                 self._searches[name].add(table.column(name))
 
-    def findings(self) -> Findings:
+    def findings(self) -> ContactFindings:
         return {name: kinds for name in self.names if (kinds := self._searches[name].findings())}
 
     def require_clean(self) -> None:

@@ -9,13 +9,13 @@ from comity.node.client import PermittedOutput
 from comity.steps.enforcement.column_names import replaced_names
 from comity.steps.enforcement.obligations import limits
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.frame_layout import Layout, index_error
+from comity.steps.tables.frame_layout import FrameLayout, index_error
 
 _STATISTIC: Final = re.compile(r"count|unique|top|freq|mean|std|min|max|\d{1,3}(\.\d)?%")
 """The row labels of `describe()`."""
 
 
-def require_permitted_labels(flat: Any, layout: Layout | None, permitted: PermittedOutput) -> None:
+def require_permitted_labels(flat: Any, layout: FrameLayout | None, permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` unless the permit can be applied to a pandas or Arrow table by its column names."""
     if layout is None or layout.is_stored or not limits(permitted):
         return

@@ -22,12 +22,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client import PermittedOutput, WithheldForm
-from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.client import PermittedOutput, WithheldData
+from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import plain_spelling, subject_text
 from comity.protocol.decision_inputs.masked_columns import (
     KEYS_DIFFER,
-    Replaced,
+    MaskedColumn,
     cure,
     list_term,
     pseudonyms_in,
@@ -40,7 +40,7 @@ from comity.protocol.decision_inputs.value_obligations import (
     PSEUDONYM,
     SHARED,
     WITHOUT_FLAGGED,
-    Change,
+    ColumnObligation,
 )
 from comity.steps.enforcement.column_names import any_case, changes_for
 from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, CountObligation, person_columns, unfit
@@ -82,9 +82,9 @@ class BatchMasker:
         self._left_out = Counter[tuple[str, str]]()
 
     @property
-    def withheld(self) -> list[WithheldForm]:
+    def withheld(self) -> list[WithheldData]:
         return [
-            WithheldForm(code, column, rows, []) for (code, column), rows in self._left_out.items() if rows
+            WithheldData(code, column, rows, []) for (code, column), rows in self._left_out.items() if rows
         ]
 
     @shows_no_value
@@ -110,14 +110,14 @@ def with_persons(table: Table, obligations: Iterable[CountObligation]) -> Table:
     for name, person_column in person_columns(obligations).items():
         ids = decoded(table.column(name))
         if not pa.types.is_integer(ids.type):
-            ids = _by_distinct(ids, Change(MIN_GROUP_ROWS, name), partial(persons, column=name))
+            ids = _by_distinct(ids, ColumnObligation(MIN_GROUP_ROWS, name), partial(persons, column=name))
         table = table.append_column(person_column, ids)
     return table
 
 
 def persons(distinct: Any, column: str) -> Any:
     """The plain spelling of each id, as lists compare it. A missing or empty id is no person. Raises as `texts_in`."""
-    texts = _canonical(distinct, Change(MIN_GROUP_ROWS, column))
+    texts = _canonical(distinct, ColumnObligation(MIN_GROUP_ROWS, column))
     return pa.array([plain_spelling((text or b"").decode()) or None for text in texts], pa.string())
 
 
@@ -131,7 +131,7 @@ def _with_column(table: Table, name: str, column: Any) -> Table:
     return table.set_column(table.column_names.index(name), name, column)
 
 
-def _by_distinct(column: Any, change: Change, function: Callable[[Any], Any]) -> Any:
+def _by_distinct(column: Any, change: ColumnObligation, function: Callable[[Any], Any]) -> Any:
     """Call `function` once with the distinct values of a column, null included. Return its result for each row."""
     column = decoded(column)
     if pa.types.is_null(column.type) or pa.types.is_string_view(column.type):
@@ -145,7 +145,7 @@ def _by_distinct(column: Any, change: Change, function: Callable[[Any], Any]) ->
     return function(encoded.dictionary).take(encoded.indices)
 
 
-def _retype_empty(column: Any, change: Change) -> Any:
+def _retype_empty(column: Any, change: ColumnObligation) -> Any:
     """Treat an empty float column as text if a change needs that. pandas uses floats when it has no value to go by."""
     if len(column) or not pa.types.is_float64(column.type):
         return column
@@ -156,13 +156,13 @@ def _retype_empty(column: Any, change: Change) -> Any:
     return column
 
 
-def _replaced_column(column: Any, change: Change, values: PermitValues) -> Any:
+def _replaced_column(column: Any, change: ColumnObligation, values: PermitValues) -> Any:
     if change.code == FIXED:
         return pa.repeat(fixed_value(decoded(column).type, change), len(column))
     return _by_distinct(column, change, lambda distinct: replaced(distinct, change, values))
 
 
-def fixed_value(kind: Any, change: Change) -> Any:
+def fixed_value(kind: Any, change: ColumnObligation) -> Any:
     """The value that every row gets, in the type of its column: the rule's value (`amount`), or null if it gives none.
 
     Raises:
@@ -183,7 +183,7 @@ def fixed_value(kind: Any, change: Change) -> Any:
     raise unfit(change, f"its type, {kind}, cannot store {change.amount}. {advice}")
 
 
-def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
+def replaced(distinct: Any, change: ColumnObligation, values: PermitValues) -> Any:
     """Each value's pseudonym, its `first` characters, its year or month (`to`), or its number rounded down to a step.
 
     Raises:
@@ -215,7 +215,7 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
         raise unfit(change, f"a rounded value is out of range for its type, {kind}") from None
 
 
-def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitValues) -> Any:
+def _with_pseudonyms(texts: list[bytes | None], change: ColumnObligation, values: PermitValues) -> Any:
     """The pseudonym of each text. Those of the same key stay. New ones need the key, and texts that no agent chose.
 
     Pseudonyms of another key are hashed again, unless `pseudonyms_stay` refuses them. An empty text becomes null.
@@ -239,7 +239,7 @@ def _blanked(texts: Sequence[bytes | None], mask: Any) -> list[bytes | None]:
     return [None if is_masked else text for text, is_masked in zip(texts, mask.to_pylist(), strict=True)]
 
 
-def pseudonyms_stay(change: Change, values: PermitValues) -> bool:
+def pseudonyms_stay(change: ColumnObligation, values: PermitValues) -> bool:
     """Whether the existing pseudonyms of a column meet an obligation. Otherwise they are replaced like any value.
 
     They stay if the records show only the key that the obligation asks for. If the records show no pseudonyms, they
@@ -275,12 +275,12 @@ def pseudonyms_stay(change: Change, values: PermitValues) -> bool:
     return False
 
 
-def _require_not_chosen_by_agent(change: Change, values: PermitValues) -> None:
+def _require_not_chosen_by_agent(change: ColumnObligation, values: PermitValues) -> None:
     if asset := values.by_agent():
         raise chosen_by_agent(change, f"an agent chose its values in {asset}")
 
 
-def chosen_by_agent(change: Change, why: str) -> UnwritableError:
+def chosen_by_agent(change: ColumnObligation, why: str) -> UnwritableError:
     """The error for values that an agent has chosen. The agent could match the result to the values it knows."""
     shown = "who is behind a pseudonym" if change.code == PSEUDONYM else "who is on the list"
     return unfit(change, f"{why}. Applying the rule to such values could reveal {shown}.")
@@ -305,7 +305,7 @@ def has_pseudonyms(column: Any) -> bool:
 
 
 @shows_no_value
-def texts_in(column: Any, change: Change) -> set[bytes]:
+def texts_in(column: Any, change: ColumnObligation) -> set[bytes]:
     """The canonical texts of a column, without the missing value. A value that is no id raises `UnwritableError`."""
     texts: set[bytes] = set()
 
@@ -317,7 +317,7 @@ def texts_in(column: Any, change: Change) -> set[bytes]:
     return texts
 
 
-def require_fit(kind: Any, change: Change) -> None:
+def require_fit(kind: Any, change: ColumnObligation) -> None:
     """Raise `UnwritableError` unless a column of this type can get a pseudonym (`key`) or a coarser value.
 
     Texts and nulls always can. Dates can get a pseudonym, year or month; numbers a pseudonym, year or rounding.
@@ -344,7 +344,7 @@ def _is_number(kind: Any) -> bool:
     return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
 
-def _canonical(distinct: Any, change: Change) -> list[bytes | None]:
+def _canonical(distinct: Any, change: ColumnObligation) -> list[bytes | None]:
     """The text of each value, as an index of subjects has it. A missing value gives `None` or the empty text."""
     if pa.types.is_integer(distinct.type):
         distinct = distinct.cast(pa.string())
@@ -355,7 +355,7 @@ def _canonical(distinct: Any, change: Change) -> list[bytes | None]:
     return [_text_of(value, change).encode() for value in distinct.to_pylist()]
 
 
-def _text_of(value: object, change: Change) -> str:
+def _text_of(value: object, change: ColumnObligation) -> str:
     """The canonical text of a value. Midnight without a zone counts as a date, because pandas keeps dates so."""
     if isinstance(value, datetime):
         value = value.date() if value.tzinfo is None and value.time() == time() else value
@@ -388,7 +388,7 @@ def _pseudonyms(texts: Sequence[bytes | None], key: bytes) -> Any:
     return pc.if_else(has_value, pc.binary_join_element_wise("p_", hashed, ""), None)
 
 
-def _period(value: object, change: Change) -> int | str | None:
+def _period(value: object, change: ColumnObligation) -> int | str | None:
     """The year of a date as a number, or its month as a text. A time with a zone counts in UTC."""
     if isinstance(value, str) and _ZONED.fullmatch(value.strip()):
         with contextlib.suppress(ValueError):
@@ -407,7 +407,7 @@ def _period(value: object, change: Change) -> int | str | None:
     return int(match[1]) if change.amount == "year" else f"{match[1]}-{match[2]}"
 
 
-def _rounded(value: Any, change: Change) -> object:
+def _rounded(value: Any, change: ColumnObligation) -> object:
     """A number, rounded down to a multiple of the step. A text stays a text."""
     step = int(change.amount)
     if not isinstance(value, str):
@@ -425,7 +425,7 @@ def _rounded(value: Any, change: Change) -> object:
     return str(math.floor(number) // step * step)
 
 
-def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
+def row_test(change: ColumnObligation, values: PermitValues) -> Callable[[Any], Any]:
     """A function that says for each value of an array whether a row with it stays.
 
     Under a list, a row with a missing or empty id never stays. A list that excludes rows also matches the plain
@@ -480,7 +480,7 @@ def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
     return keeps_row
 
 
-def _require_comparable(change: Change, value_list: ListedValues, values: PermitValues) -> None:
+def _require_comparable(change: ColumnObligation, value_list: FilterListValues, values: PermitValues) -> None:
     """Refuse a masked or coarsened column, unless the list is empty or has excluded its rows beforehand."""
     name = any_case(change.column)
     replacements = values.replaced()
@@ -497,7 +497,7 @@ def _require_comparable(change: Change, value_list: ListedValues, values: Permit
             )
 
 
-def _was_list_applied(change: Change, value_list: ListedValues, values: PermitValues) -> bool:
+def _was_list_applied(change: ColumnObligation, value_list: FilterListValues, values: PermitValues) -> bool:
     """Whether this version of a list was applied before a column got its pseudonyms. If not, they are looked up.
 
     Raises:
@@ -528,7 +528,7 @@ def _was_list_applied(change: Change, value_list: ListedValues, values: PermitVa
     return False
 
 
-def _advice_to_apply_first(earlier: Replaced) -> str:
+def _advice_to_apply_first(earlier: MaskedColumn) -> str:
     before = "the column is pseudonymized" if earlier.code == PSEUDONYM else "the values are replaced"
     older_rows_warning = (
         " This does not work downstream of an asset that keeps rows from earlier runs, writes its table"
@@ -555,7 +555,7 @@ def _is_unmarked(value: object) -> bool:
 
 
 @shows_no_value
-def meets(column: Any, change: Change, values: PermitValues) -> bool:
+def meets(column: Any, change: ColumnObligation, values: PermitValues) -> bool:
     """Whether a column already meets an obligation.
 
     A condition must keep every row. For a replacement, only the form of the values is checked, not a pseudonym's key.

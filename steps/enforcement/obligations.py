@@ -10,13 +10,13 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.client import PermittedOutput, TermForm, WithheldForm
+from comity.node.client import CodedReason, PermittedOutput, WithheldData
 from comity.protocol.decision_inputs.value_obligations import (
     CLASS_KEYS,
     CONDITIONS,
     REPLACEMENTS,
     VALUE_OBLIGATIONS,
-    Change,
+    ColumnObligation,
     changes_of,
     columns_of,
 )
@@ -54,7 +54,7 @@ class RestrictedTable:
 
     table: Table
     columns_withheld: tuple[str, ...]
-    withheld: tuple[WithheldForm, ...]
+    withheld: tuple[WithheldData, ...]
     value: Any = None
 
     @property
@@ -208,7 +208,7 @@ def require_alike(permitted: Sequence[PermittedOutput]) -> None:
         raise unwritable("partitions_not_mapped", message)
 
 
-def changes_in(terms: Iterable[TermForm], names: Collection[str] = ()) -> list[Change]:
+def changes_in(terms: Iterable[CodedReason], names: Collection[str] = ()) -> list[ColumnObligation]:
     """The conditions and replacements among the obligations of a permit. A class is looked up only among `names`.
 
     Raises:
@@ -220,14 +220,14 @@ def changes_in(terms: Iterable[TermForm], names: Collection[str] = ()) -> list[C
         raise unwritable("obligation_invalid", str(exc)) from exc
 
 
-def require_known(obligations: Iterable[TermForm]) -> None:
+def require_known(obligations: Iterable[CodedReason]) -> None:
     """Raise `UnwritableError` if an obligation is unknown to this release, or has invalid parameters."""
     terms = list(obligations)
     count_obligations(terms)
     changes_in(terms)
 
 
-def count_obligations(terms: Iterable[TermForm]) -> list[CountObligation]:
+def count_obligations(terms: Iterable[CodedReason]) -> list[CountObligation]:
     """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `require_known`."""
     return strictest(_parse_count_obligation(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
 
@@ -238,7 +238,7 @@ def strictest(obligations: Iterable[CountObligation]) -> list[CountObligation]:
     return sorted(largest.values())
 
 
-def _parse_count_obligation(term: TermForm) -> CountObligation:
+def _parse_count_obligation(term: CodedReason) -> CountObligation:
     least_key = _LEAST.get(term.code)
     if least_key is None:
         raise unwritable(
@@ -284,7 +284,7 @@ def no_numbers(column: str) -> UnwritableError:
     )
 
 
-def unfit(change: Change, why: str) -> UnwritableError:
+def unfit(change: ColumnObligation, why: str) -> UnwritableError:
     """The error for a column that cannot be changed."""
     problem = f"The permit requires {change.code} on column {change.column!r}, but {as_sentence(why)}"
     return unwritable("obligation_column_invalid", problem, column=change.column)

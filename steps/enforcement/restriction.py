@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 
 import numpy as np
 
-from comity.node.client import PermittedOutput, WithheldForm
+from comity.node.client import PermittedOutput, WithheldData
 from comity.protocol.decision_inputs.value_obligations import CONDITIONS
 from comity.steps.enforcement import original_types
 from comity.steps.enforcement.column_names import (
@@ -27,7 +27,7 @@ from comity.steps.enforcement.column_names import (
     require_columns,
 )
 from comity.steps.enforcement.empty_exports import restrict_blank
-from comity.steps.enforcement.export_checks import TableSearch, require_decided
+from comity.steps.enforcement.export_checks import ExportPiiScanner, require_decided
 from comity.steps.enforcement.frame_labels import require_permitted_labels
 from comity.steps.enforcement.masking import BatchMasker
 from comity.steps.enforcement.nested_fields import require_flat
@@ -55,7 +55,7 @@ from comity.steps.tables.arrow import (
     pd,
     shows_no_value,
 )
-from comity.steps.tables.batches import Batches, first_batches, source_of
+from comity.steps.tables.batches import BatchedTable, first_batches, source_of
 from comity.steps.tables.duckdb_types import marks_in
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.frame_layout import flatten_frame, read_layout, with_layout
@@ -111,7 +111,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         # Ordered categories and index labels are only known from all rows, and a reader gives its rows once.
         return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
     if not columns_to_count:
-        return _restricted_in_batches(map(masker, chain(first, rest)), permitted, Groups([]))
+        return _restricted_in_batches(map(masker, chain(first, rest)), permitted, GroupSizeFilter([]))
     require_columns(first[0].column_names, obligations)
     del first, rest
     # The result reports the rows that filters, then group minimums, remove. Only this first pass counts for the report.
@@ -150,7 +150,7 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTa
     groups = counted([table], obligations)
     table, removed = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
     check_names(table.column_names)
-    search = TableSearch(table.column_names, permitted)
+    search = ExportPiiScanner(table.column_names, permitted)
     search.add(table)
     search.require_clean()
     return RestrictedTable(table, tuple(sorted(dropped + removed)), (*masker.withheld, *groups.withheld))
@@ -178,7 +178,7 @@ def _is_ordered(column: Any) -> bool:
 
 
 def _restricted_in_batches(
-    tables: Iterable[Table], permitted: PermittedOutput, groups: Groups
+    tables: Iterable[Table], permitted: PermittedOutput, groups: GroupSizeFilter
 ) -> RestrictedTable:
     """Restrict batches while the caller reads them. `groups` was counted in an earlier read.
 
@@ -191,7 +191,10 @@ def _restricted_in_batches(
     check_names(example.column_names)
 
     def permitted_batches() -> Iterator[Table]:
-        recount, search = Groups(groups.obligations), TableSearch(example.column_names, permitted)
+        recount, search = (
+            GroupSizeFilter(groups.obligations),
+            ExportPiiScanner(example.column_names, permitted),
+        )
         for table in chain([head], rest):
             kept = groups.kept(table)
             recount.add(kept)
@@ -209,7 +212,7 @@ def _restricted_in_batches(
             )
 
     return RestrictedTable(
-        Batches(example.schema, permitted_batches()), tuple(sorted(removed)), tuple(groups.withheld)
+        BatchedTable(example.schema, permitted_batches()), tuple(sorted(removed)), tuple(groups.withheld)
     )
 
 
@@ -256,16 +259,16 @@ def _compact_leaf(array: Any, _: int) -> Any:
     return _compacted(pa.chunked_array([array])) if pa.types.is_dictionary(array.type) else array
 
 
-def counted(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> Groups:
+def counted(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> GroupSizeFilter:
     """The groups of a table that has the columns of the obligations, and those of `with_persons`."""
-    groups = Groups(obligations)
+    groups = GroupSizeFilter(obligations)
     for table in tables:
         groups.add(table)
     groups.settle()
     return groups
 
 
-class Groups:
+class GroupSizeFilter:
     """The rows of each group of a table, and the groups that may stay. A large table comes in several batches.
 
     Attributes:
@@ -274,8 +277,8 @@ class Groups:
 
     def __init__(self, obligations: Sequence[CountObligation]) -> None:
         self.obligations = obligations
-        self.withheld: list[WithheldForm] = []
-        self._low: dict[str, WithheldForm] = {}
+        self.withheld: list[WithheldData] = []
+        self._low: dict[str, WithheldData] = {}
         self._counts: list[Table] = []
         self._counted_max = GROUPS_TOGETHER
         self._persons = list(person_columns(obligations).values())
@@ -290,10 +293,10 @@ class Groups:
         for obliged in self._obligations_with(MIN_COUNT):
             low, low_numbers = _too_low(table, obliged)
             if low.any():
-                before = self._low.get(obliged.column, WithheldForm(MIN_COUNT, obliged.column, 0, []))
+                before = self._low.get(obliged.column, WithheldData(MIN_COUNT, obliged.column, 0, []))
                 names = sorted({*before.values, *low_numbers})[:VALUES_MAX]
                 rows = before.rows + int(low.sum())
-                self._low[obliged.column] = WithheldForm(MIN_COUNT, obliged.column, rows, names)
+                self._low[obliged.column] = WithheldData(MIN_COUNT, obliged.column, rows, names)
                 table = table.filter(pa.array(~low))
         columns = self._columns
         if not columns:
@@ -383,7 +386,7 @@ def _too_low(table: Table, obliged: CountObligation) -> tuple[Any, list[str]]:
 
 def _keep_large_groups(
     table: Table, obligations: Sequence[CountObligation], kept: Any, rows: Any
-) -> list[WithheldForm]:
+) -> list[WithheldData]:
     """Clear the rows of small groups in a mask, and report them.
 
     A group needs `least` rows or, with `distinct`, persons. A row that lacks a grouping value is always removed.
@@ -415,12 +418,12 @@ def _keep_large_groups(
             break
     else:
         raise too_many_passes()
-    reports: list[WithheldForm] = []
+    reports: list[WithheldData] = []
     for columns, (codes, values) in groups.items():
         removed = withheld[columns]
         if removed.any():
             labels = _group_labels(codes[removed], values)
-            reports.append(WithheldForm(MIN_GROUP_ROWS, ", ".join(columns), int(rows[removed].sum()), labels))
+            reports.append(WithheldData(MIN_GROUP_ROWS, ", ".join(columns), int(rows[removed].sum()), labels))
     return reports
 
 

@@ -7,16 +7,16 @@ from contextlib import suppress
 from typing import Any, Final
 
 from comity.node.client.column_schemas import SHAPE_ROWS, ColumnShape, ShapeType
-from comity.steps.engines.engine_base import Engine, Kind
+from comity.steps.engines.engine_base import Engine, TypeFamily
 
-_AS_TEXTS: Final[dict[Kind, ShapeType]] = {
+_AS_TEXTS: Final[dict[TypeFamily, ShapeType]] = {
     "text": "text",
     "time": "time",
     "zoned": "time",
     "nested": "nested",
 }
 """These families travel as texts. Drivers fail on some of their values, such as an infinite date."""
-_NUMBERS: Final[dict[Kind, ShapeType]] = {"whole": "whole", "fraction": "fraction"}
+_NUMBERS: Final[dict[TypeFamily, ShapeType]] = {"whole": "whole", "fraction": "fraction"}
 
 
 def shapes_in(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnShape]:
@@ -29,7 +29,7 @@ def shapes_in(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnSha
         return []
     with engine.shielded("Cannot sample the rows", hides=True):
         types = engine.columns(rows)
-        kinds: list[Kind] = [engine.kind(types[name]) for name in names]
+        kinds: list[TypeFamily] = [engine.kind(types[name]) for name in names]
         values = (f"comity_rows.{engine.quote(name)}" for name in names)
         listed = ", ".join(
             f"{engine.cast(value, 'text') if kind in _AS_TEXTS else value} as c{place}"
@@ -41,7 +41,7 @@ def shapes_in(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnSha
     ]
 
 
-def _shape(name: str, cells: list[Any], kind: Kind) -> ColumnShape:
+def _shape(name: str, cells: list[Any], kind: TypeFamily) -> ColumnShape:
     from comity.steps.tables.arrow import pa
     from comity.steps.tables.column_shapes import shape_of
 

@@ -13,13 +13,13 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final, TypeAlias, cast
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import parts_of, with_article
 from comity.steps.enforcement.column_names import as_permitted
 from comity.steps.engines import adapters
-from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError, Kind
-from comity.steps.engines.table import ASSET_NAME, Name, Table
+from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError, TypeFamily
+from comity.steps.engines.table import ASSET_NAME, Table, TableName
 from comity.steps.tables.formats import unwritable
 
 PartitionFilter: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]
@@ -45,11 +45,11 @@ _PERIODS: Final = {"%Y-%m-%d": 1, "%Y-%m": 31, "%Y": 366}
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class ConnectedTable:
     """A table, which may not exist yet, with an open connection to its engine, and the log of its step."""
 
     engine: Engine
-    name: Name
+    name: TableName
     table: Table
     log: logging.Logger = field(default_factory=lambda: logging.getLogger("comity"))
 
@@ -64,7 +64,7 @@ class Target:
     def sql(self) -> str:
         return self.engine.named(self.name)
 
-    def dataset(self) -> DatasetForm | None:
+    def dataset(self) -> DatasetLocation | None:
         """The place of the table; None if it does not exist."""
         with self.engine.reading(f"Cannot inspect {self}"):
             name = self.engine.find_table(self.name)
@@ -77,7 +77,7 @@ class Target:
                 return False
             return self.engine.has_rows(self.rows(belongs))
 
-    def among(self, names: Collection[Name], tables: Mapping[str, Table]) -> dict[str, Name]:
+    def among(self, names: Collection[TableName], tables: Mapping[str, Table]) -> dict[str, TableName]:
         """The assets whose tables have one of these whole names in this engine, each with that name."""
         engine, last = self.engine, {name[-1].casefold() for name in names}
         meant = {asset: table.parts(engine.unquoted, asset) for asset, table in tables.items()}
@@ -118,7 +118,7 @@ class Target:
                 text = column if kind == "text" else engine.cast(column, "text")
                 tests.append(f"{text} = {engine.literal(wanted)}")
                 continue
-            to: Kind = "zoned" if kind == "zoned" else "time"
+            to: TypeFamily = "zoned" if kind == "zoned" else "time"
             times = [
                 edge.astimezone(UTC) if kind == "zoned" else edge.replace(tzinfo=None) for edge in wanted
             ]
@@ -139,7 +139,7 @@ def period_of(key: str) -> str | tuple[datetime, datetime]:
 
 
 @contextmanager
-def opened(table: Table, asset: str) -> Generator[Target]:
+def opened(table: Table, asset: str) -> Generator[ConnectedTable]:
     """Connect to the engine of an asset's table.
 
     Raises:
@@ -147,7 +147,7 @@ def opened(table: Table, asset: str) -> Generator[Target]:
         EngineFailedError: the engine cannot be reached.
     """
     with connected(table.connection, str(table).replace(ASSET_NAME, parts_of(asset)[-1])) as engine:
-        yield Target(engine, table.parts(engine.unquoted, asset), table)
+        yield ConnectedTable(engine, table.parts(engine.unquoted, asset), table)
 
 
 @contextmanager

@@ -28,9 +28,9 @@ def contacts_in(
         searched = {name: text for name, text in texts.items() if text}
         if not searched:
             return {}
-        from comity.steps.tables.contact_values import ContactSearch
+        from comity.steps.tables.contact_values import PiiScanner
 
-        searches = {name: ContactSearch(harmless) for name in searched}
+        searches = {name: PiiScanner(harmless) for name in searched}
         for batch in engine.text_batches(_candidates(engine, rows, list(searched.values()))):
             for search, cells in zip(searches.values(), batch, strict=True):
                 search.add(cells)

@@ -13,33 +13,33 @@ from typing import TYPE_CHECKING, Final
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.bodies.engine_media_types import engine_type, is_in_engine, is_only_checked
-from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, Change
+from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, ColumnObligation
 from comity.protocol.serialization.encoding import pack
-from comity.steps.enforcement.checking import Result, Rows
+from comity.steps.enforcement.checking import RowOrigin, TableToCheck
 from comity.steps.enforcement.column_names import as_permitted
-from comity.steps.enforcement.export_checks import Findings, columns_to_search, harmless_in
+from comity.steps.enforcement.export_checks import ContactFindings, columns_to_search, harmless_in
 from comity.steps.enforcement.nested_fields import NESTED, unrestrictable
 from comity.steps.enforcement.obligations import CountObligation, unfit
-from comity.steps.engines.connections import PartitionFilter, Target
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contact_search import contacts_in
 from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.restricting import too_few, with_persons
-from comity.steps.engines.table import Name
+from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import Subjects
+    from comity.node.data_subjects.subject_index import SubjectSet
     from comity.steps.tables.arrow import Table
 
 _PARENT: Final = "_dlt_parent_id"
 """The column by which dlt ties the rows of a child table to their parents."""
 
 
-class EngineRows(Result):
+class EngineRows(TableToCheck):
     """Rows in an engine, as a result. A column without values only keeps the shape of its table."""
 
-    def __init__(self, engine: Engine, rows: str, origin: Rows, what: str = "The table") -> None:
+    def __init__(self, engine: Engine, rows: str, origin: RowOrigin, what: str = "The table") -> None:
         self.engine, self.source, self.types = engine, rows, engine.columns(rows)
         super().__init__(list(self.types), self._distinct, origin, engine.folded, what=what)
 
@@ -58,7 +58,7 @@ class EngineRows(Result):
         withheld = self.filled([name for name in self.names if name not in allowed])
         return [*withheld, *unrestrictable(self.nested_among(allowed), permitted), *self.findings(permitted)]
 
-    def findings(self, permitted: PermittedOutput) -> Findings:
+    def findings(self, permitted: PermittedOutput) -> ContactFindings:
         """As `Result.findings`, in SQL. Nothing is found if the adapter cannot search."""
         names = columns_to_search(self.allowed_columns(permitted), permitted)
         return (contacts_in(self.engine, self.source, names, harmless_in(permitted)) or {}) if names else {}
@@ -77,7 +77,7 @@ class EngineRows(Result):
                 "staged_column_not_permitted", f"{why} Change the column's type to text.", column=name
             )
 
-    def meets(self, change: Change, values: PermitValues) -> bool:
+    def meets(self, change: ColumnObligation, values: PermitValues) -> bool:
         engine, kind = self.engine, self.types[change.column]
         if change.code == FIXED and not change.how:
             return not self.filled([change.column])
@@ -94,7 +94,7 @@ class EngineRows(Result):
         rows = with_persons(self.engine, self.source, self.types, obliged)
         return too_few(self.engine, rows, self.types, [obliged])
 
-    def subjects(self, column: str) -> Subjects:
+    def subjects(self, column: str) -> SubjectSet:
         """Raises: UnwritableError: the column is missing, or its values name nobody."""
         from comity.steps.tables.subjects import subjects_in
 
@@ -108,7 +108,7 @@ class EngineRows(Result):
         return (pa.table({name: values}) for values in self.engine.distinct(self.source, name))
 
 
-def children_of(engine: Engine, name: Name) -> dict[str, str]:
+def children_of(engine: Engine, name: TableName) -> dict[str, str]:
     """The quoted names of the tables that hold the nested lists of a table, by the path of each list.
 
     A name alone does not make a child: readers have to find the same tables, whatever else has appeared in the schema.
@@ -153,7 +153,7 @@ def measured(
     )
 
 
-def content_as(target: Target, belongs: PartitionFilter, media_type: str) -> MeasuredVersion:
+def content_as(target: ConnectedTable, belongs: PartitionFilter, media_type: str) -> MeasuredVersion:
     """The content of one partition, in the way of the record that it is compared with. Call it in a transaction.
 
     Raises:
@@ -173,7 +173,7 @@ def content_as(target: Target, belongs: PartitionFilter, media_type: str) -> Mea
     return measured(engine, rows, is_applied=not is_checked, children=children)
 
 
-def recorded_content(target: Target, belongs: PartitionFilter, media_type: str) -> MeasuredVersion:
+def recorded_content(target: ConnectedTable, belongs: PartitionFilter, media_type: str) -> MeasuredVersion:
     """As `content_as`, for a reader. If the record names no content, there is no media type, and nothing is read.
 
     Raises:
@@ -185,7 +185,7 @@ def recorded_content(target: Target, belongs: PartitionFilter, media_type: str) 
         return content_as(target, belongs, media_type)
 
 
-def require_hashable(target: Target, permitted: PermittedOutput) -> None:
+def require_hashable(target: ConnectedTable, permitted: PermittedOutput) -> None:
     """Check that policy allows a table that is to go without a digest. Raises: UnwritableError: it does not."""
     if not target.table.digest and not permitted.unbound:
         why = (

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from string import ascii_lowercase, ascii_uppercase
 from typing import Any, ClassVar, Final, Literal, TypeAlias
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ComityError
-from comity.steps.engines.table import Name
+from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import FileError
 
-Kind: TypeAlias = Literal["text", "whole", "fraction", "time", "zoned", "nested", "other"]
+TypeFamily: TypeAlias = Literal["text", "whole", "fraction", "time", "zoned", "nested", "other"]
 """The family of a type. `fraction` may have a NaN, `time` includes dates, and `nested` has named fields somewhere."""
-Function: TypeAlias = Callable[[Any], Any]
+ColumnFunction: TypeAlias = Callable[[Any], Any]
 """Gives an array of Arrow for an array of values, with one result for each value. It may hold a key."""
 
 PSEUDONYM_FORM: Final = "^(p_[0-9a-f]{32})?$"
@@ -67,7 +67,7 @@ class EngineUnavailableError(EngineFailedError):
 
 
 @dataclass(frozen=True, slots=True)
-class Computed:
+class ComputedColumn:
     """The result of a function for each of `comity_rows`: an expression, and the join that it needs, if any."""
 
     expression: str
@@ -117,7 +117,7 @@ class Engine(ABC):
     def quote(self, name: str) -> str:
         return '"' + name.replace('"', '""') + '"'
 
-    def named(self, name: Name) -> str:
+    def named(self, name: TableName) -> str:
         return ".".join(map(self.quote, name))
 
     def literal(self, text: str) -> str:
@@ -131,7 +131,7 @@ class Engine(ABC):
         """The form in which the name of a column is compared with the names in a policy."""
         return name.translate(LOWER)
 
-    def cast(self, value: str, kind: Kind) -> str:
+    def cast(self, value: str, kind: TypeFamily) -> str:
         """An expression in the widest type of a family."""
         return f"cast({value} as {self.types[kind]})"
 
@@ -223,7 +223,7 @@ class Engine(ABC):
         """The columns of some rows, with the engine's names of their types. No row is read."""
 
     @abstractmethod
-    def kind(self, name: str) -> Kind:
+    def kind(self, name: str) -> TypeFamily:
         """The family of a type."""
 
     def without_labels(self, rows: str) -> dict[str, str]:
@@ -241,7 +241,7 @@ class Engine(ABC):
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
         """Yield the distinct values of a column, in arrays of bounded size."""
 
-    def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
+    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
         """Apply a function of Python to a column. Neither SQL text, nor a plan, nor a log gets what the function holds.
 
         An `UnwritableError` of the function arrives as itself, from this call or from the statement that uses it.
@@ -293,50 +293,50 @@ class Engine(ABC):
     # Tables
 
     @abstractmethod
-    def find_table(self, name: Name) -> Name | None:
+    def find_table(self, name: TableName) -> TableName | None:
         """The whole name of a table or view, as the catalogue spells it; None if there is none."""
 
     @abstractmethod
-    def beside(self, name: Name) -> list[str]:
+    def beside(self, name: TableName) -> list[str]:
         """The tables in the schema of a table that `find_table` has named."""
 
     @abstractmethod
-    def obstacle(self, name: Name) -> str:
+    def obstacle(self, name: TableName) -> str:
         """Why the rows of a table cannot be replaced, or not without a change of another table; empty if they can."""
 
-    def required(self, name: Name) -> set[str]:
+    def required(self, name: TableName) -> set[str]:
         """The columns of a table that take no missing value."""
         del name
         return set()
 
-    def dataset(self, name: Name) -> DatasetForm | None:
+    def dataset(self, name: TableName) -> DatasetLocation | None:
         """The name of a table in OpenLineage. It has no user and no password."""
         del name
         return None
 
-    def lacking(self, name: Name) -> str:
+    def lacking(self, name: TableName) -> str:
         """The rights that a write to a table needs and lacks, if the catalogue tells. The table may not exist yet."""
         del name
         return ""
 
-    def lock(self, name: Name) -> None:  # noqa: B027  # most engines find a conflict by themselves
+    def lock(self, name: TableName) -> None:  # noqa: B027  # most engines find a conflict by themselves
         """Make other writers of a table wait until the transaction ends. The table may not exist yet."""
 
     def allow_deletes(self, table: str) -> None:  # noqa: B027  # most engines need nothing
         """Prepare a table for statements that delete or change rows. Raises: UnwritableError: its owner has to."""
 
-    def needs_staging(self, name: Name | None, query: str) -> bool:
+    def needs_staging(self, name: TableName | None, query: str) -> bool:
         """Whether a query has to fill a temporary table before it replaces all rows of a table, or makes a new one."""
         del name, query
         return self.stages
 
-    def create(self, name: Name, query: str) -> None:
+    def create(self, name: TableName, query: str) -> None:
         """Make a table of the rows of a query, and its schema if there is none."""
         if len(name) > 1:
             self.run(f"create schema if not exists {self.named(name[:-1])}")
         self.run(f"create table {self.named(name)} as {query}")
 
-    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         """Replace the rows of a table that meet a condition, or all if it is empty, by some other rows."""
         table, listed = self.named(name), ", ".join(map(self.quote, columns))
         self.run(f"delete from {table}" + (f" where {where}" if where else ""))
@@ -361,7 +361,7 @@ def new_name() -> str:
     return f"comity_{secrets.token_hex(8)}"
 
 
-def kind_among(forms: Mapping[Kind, str], name: str) -> Kind:
+def kind_among(forms: Mapping[TypeFamily, str], name: str) -> TypeFamily:
     """The first family whose regular expression matches the name of a type."""
     for kind, form in forms.items():
         if re.fullmatch(form, name, re.DOTALL):

@@ -12,12 +12,12 @@ from comity.steps.enforcement.export_checks import columns_to_search, name_of
 from comity.steps.enforcement.obligations import is_searched
 from comity.steps.engines.engine_base import Engine
 
-NoteColumns: TypeAlias = Callable[[ReturnedColumns], None]
+ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 
 
 @contextlib.contextmanager
 def noting(
-    permitted: PermittedOutput | None, note: NoteColumns
+    permitted: PermittedOutput | None, note: ColumnReporter
 ) -> Generator[Callable[[Engine, str], None] | None]:
     """Give the `note` of `publish` for an export, or None. The node is told afterwards, when the engine is free."""
     if permitted is None or permitted.export is None:

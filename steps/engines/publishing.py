@@ -21,14 +21,14 @@ from comity.steps.enforcement.obligations import (
     require_known,
     withholds,
 )
-from comity.steps.engines.connections import PartitionFilter, Target
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import EngineRows, measured, require_hashable
 from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.exports import has_text, search_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.query_parsing import as_rows
 from comity.steps.engines.restricting import RestrictedQuery, restrict_query, withheld_report
-from comity.steps.engines.table import Name, Query
+from comity.steps.engines.table import Query, TableName
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 
@@ -48,7 +48,7 @@ class PublishResult:
 
 
 def require_publishable(
-    target: Target, permitted: PermittedOutput | None, parts: Mapping[str, PartitionFilter]
+    target: ConnectedTable, permitted: PermittedOutput | None, parts: Mapping[str, PartitionFilter]
 ) -> None:
     """Check all that is known before there is a query.
 
@@ -64,7 +64,7 @@ def require_publishable(
 
 
 def publish(
-    target: Target,
+    target: ConnectedTable,
     query: Query,
     permitted: PermittedOutput | None,
     parts: Mapping[str, PartitionFilter],
@@ -156,8 +156,8 @@ def _permit_for(
 
 
 def _replaceable_table(
-    target: Target, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
-) -> Name | None:
+    target: ConnectedTable, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
+) -> TableName | None:
     """The whole name of the table, if it exists. Raises as `require_publishable`."""
     engine = target.engine
     require_known(permitted.obligations)
@@ -189,7 +189,7 @@ def _unsupported(engine: Engine, why: str) -> UnwritableError:
     return unwritable(NOT_ENFORCEABLE, text)
 
 
-def _require_fit(target: Target, name: Name, part: RestrictedQuery) -> None:
+def _require_fit(target: ConnectedTable, name: TableName, part: RestrictedQuery) -> None:
     """Check that the table takes the permitted rows as they are. Withheld columns get missing values."""
     engine = target.engine
     old, new = engine.columns(target.sql), engine.columns(f"({part.select()})")
@@ -237,7 +237,9 @@ def _fits(engine: Engine, new: str, old: str) -> bool:
     return new == old or (engine.kind(new) == engine.kind(old) and engine.kind(new) in ("text", "whole"))
 
 
-def _staged(target: Target, name: Name | None, part: RestrictedQuery, *, is_checked: bool) -> str:
+def _staged(
+    target: ConnectedTable, name: TableName | None, part: RestrictedQuery, *, is_checked: bool
+) -> str:
     """The permitted rows, with the columns of the table that exists. A check needs them in a temporary table."""
     engine, query = target.engine, part.select()
     if name is not None:
@@ -255,7 +257,7 @@ def _staged(target: Target, name: Name | None, part: RestrictedQuery, *, is_chec
 
 
 def _partitions_condition(
-    target: Target, staged: str, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
+    target: ConnectedTable, staged: str, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
 ) -> str:
     """The condition for the rows that are replaced; empty for all. Raises: UnwritableError: a new row breaks it."""
     engine, named = target.engine, {any_case(name) for belongs in parts.values() for name in belongs}

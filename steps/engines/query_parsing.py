@@ -8,9 +8,9 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any, Final
 
-from comity.steps.engines.connections import Target
+from comity.steps.engines.connections import ConnectedTable
 from comity.steps.engines.engine_base import Engine, EngineFailedError
-from comity.steps.engines.table import PARTS_MAX, Name
+from comity.steps.engines.table import PARTS_MAX, TableName
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 _WRITING: Final = (
@@ -54,7 +54,7 @@ def as_rows(engine: Engine, sql: str) -> str:
     return f"({sql}\n)"
 
 
-def tables_read(target: Target, sql: str) -> set[Name]:
+def tables_read(target: ConnectedTable, sql: str) -> set[TableName]:
     """The whole names of the tables and views that a query names. It warns if its SQL cannot be parsed."""
     engine = target.engine
     parts = _parts(engine, sql)
@@ -65,7 +65,7 @@ def tables_read(target: Target, sql: str) -> set[Name]:
         )
     tables = [table for kind, table in parts if kind == "Table" and table.name]
     named = {_name(engine, table.parts) for table in tables if not _is_cte(engine, table)}
-    whole_names: set[Name | None] = set()
+    whole_names: set[TableName | None] = set()
     with engine.reading("Cannot look up the tables that the query reads"):
         for name in (name for name in named if len(name) <= PARTS_MAX):
             # An adapter refuses a name that may mean a temporary table.
@@ -74,7 +74,7 @@ def tables_read(target: Target, sql: str) -> set[Name]:
     return set(filter(None, whole_names))
 
 
-def _name(engine: Engine, words: list[Any]) -> Name:
+def _name(engine: Engine, words: list[Any]) -> TableName:
     return tuple(word.name if word.args.get("quoted") else engine.unquoted(word.name) for word in words)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.steps.engines.connections import PartitionFilter, Target
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import content_as
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
 
@@ -17,7 +17,9 @@ def is_of_rows(media_type: str) -> bool:
     return media_type.startswith(TABLE_CONTENT)
 
 
-def loaded_as(target: Target, belongs: PartitionFilter, media_type: str) -> tuple[MeasuredVersion, object]:
+def loaded_as(
+    target: ConnectedTable, belongs: PartitionFilter, media_type: str
+) -> tuple[MeasuredVersion, object]:
     """As `recorded_content`, with the rows that were hashed."""
     engine = target.engine
     with engine.reading(f"Cannot read {target}"):
@@ -27,7 +29,7 @@ def loaded_as(target: Target, belongs: PartitionFilter, media_type: str) -> tupl
         return content, engine.loaded(target.rows(belongs))
 
 
-def some_rows(target: Target) -> object:
+def some_rows(target: ConnectedTable) -> object:
     """The rows of a table that a step has written, to be compared with its inputs: a random sample if they are many."""
     from comity.steps.tables.column_values import ENGINE_ROWS
 

@@ -13,9 +13,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from comity.node.client import PermittedOutput, WithheldForm
+from comity.node.client import PermittedOutput, WithheldData
 from comity.node.client.permit_values import PermitValues
-from comity.protocol.decision_inputs.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change, columns_of
+from comity.protocol.decision_inputs.value_obligations import (
+    CONDITIONS,
+    FIXED,
+    PSEUDONYM,
+    ColumnObligation,
+    columns_of,
+)
 from comity.steps.enforcement.column_names import (
     allowed_names,
     any_case,
@@ -39,7 +45,7 @@ from comity.steps.enforcement.obligations import (
     too_many_passes,
     unfit,
 )
-from comity.steps.engines.engine_base import Computed, Engine, new_name
+from comity.steps.engines.engine_base import ComputedColumn, Engine, new_name
 from comity.steps.tables.formats import unwritable
 
 PASSES: Final = 8
@@ -148,7 +154,7 @@ def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: Permit
 
 
 def _require_real_values(
-    engine: Engine, rows: str, table: str, originals: Mapping[Change, str], values: PermitValues
+    engine: Engine, rows: str, table: str, originals: Mapping[ColumnObligation, str], values: PermitValues
 ) -> None:
     """Refuse to hash a table's own pseudonyms again. The values show them, also behind a view or a function.
 
@@ -200,14 +206,14 @@ def withheld_report(columns: Collection[str], rows: int, permitted: PermittedOut
     ]
     codes = ", ".join(dict.fromkeys(code for code, _ in filters))
     names = ", ".join(dict.fromkeys(name for _, name in filters))
-    return RestrictedTable(None, tuple(sorted(columns)), (WithheldForm(codes, names, rows),) if rows else ())
+    return RestrictedTable(None, tuple(sorted(columns)), (WithheldData(codes, names, rows),) if rows else ())
 
 
 def _filtered_and_masked(
     engine: Engine,
     rows: str,
     types: Mapping[str, str],
-    changes: Sequence[Change],
+    changes: Sequence[ColumnObligation],
     values: PermitValues,
     groups: Sequence[CountObligation],
 ) -> str:
@@ -235,15 +241,15 @@ def _filtered_and_masked(
     return f"({_select(engine, columns, rows)} {' '.join(value.join for value in new.values())})"
 
 
-def _persons(engine: Engine, rows: str, kind: str, name: str) -> Computed:
+def _persons(engine: Engine, rows: str, kind: str, name: str) -> ComputedColumn:
     """The person of each row, in one spelling. A whole number has only one."""
     if engine.kind(kind) == "whole":
-        return Computed(_column(engine, name))
+        return ComputedColumn(_column(engine, name))
     from comity.steps.enforcement.masking import persons
     from comity.steps.tables.arrow import shows_no_value
 
     if engine.example(rows, name) is None:
-        raise unfit(Change(MIN_GROUP_ROWS, name), f"its type is {kind}")
+        raise unfit(ColumnObligation(MIN_GROUP_ROWS, name), f"its type is {kind}")
     return engine.computed(rows, name, shows_no_value(partial(persons, column=name)), engine.types["text"])
 
 
@@ -252,10 +258,12 @@ def with_persons(engine: Engine, rows: str, types: Mapping[str, str], obliged: C
     return _filtered_and_masked(engine, rows, types, (), PermitValues(), [obliged])
 
 
-def _computed(engine: Engine, rows: str, kind: str, change: Change, values: PermitValues) -> Computed:
+def _computed(
+    engine: Engine, rows: str, kind: str, change: ColumnObligation, values: PermitValues
+) -> ComputedColumn:
     """Whether each row stays under a condition, or its new value under a replacement."""
     if change.code == FIXED and not change.how:
-        return Computed(_without_value(_column(engine, change.column)))
+        return ComputedColumn(_without_value(_column(engine, change.column)))
     from comity.steps.enforcement.masking import fixed_value, replaced, row_test
     from comity.steps.tables.arrow import shows_no_value
     from comity.steps.tables.pandas_types import TEXTS
@@ -267,7 +275,7 @@ def _computed(engine: Engine, rows: str, kind: str, change: Change, values: Perm
         return engine.computed(rows, change.column, shows_no_value(row_test(change, values)), "boolean")
     if change.code == FIXED:
         is_text = fixed_value(example.type, change).type in TEXTS
-        return Computed(
+        return ComputedColumn(
             f"cast({engine.literal(str(change.amount))} as {engine.types['text'] if is_text else kind})"
         )
     function = shows_no_value(partial(replaced, change=change, values=values))

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.steps.enforcement.checking import excess_of
 from comity.steps.enforcement.column_names import any_case, named
 from comity.steps.enforcement.export_checks import require_list
@@ -26,11 +26,11 @@ from comity.steps.enforcement.obligations import (
     withheld_groups,
     withholds,
 )
-from comity.steps.engines.connections import PartitionFilter, Target
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
 from comity.steps.engines.engine_base import HAS_ROW_SECURITY, IS_VIEW, Engine
 from comity.steps.engines.postgresql_statistics import clear_statistics
-from comity.steps.engines.table import Name
+from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import MeasuredVersion, with_older_rows
 from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 
@@ -44,7 +44,7 @@ _BY_NAME: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class TableBefore:
+class TableStateBeforeStep:
     """A table before the work. The defaults stand for a table that nobody has looked at.
 
     Attributes:
@@ -91,12 +91,12 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
 
 
 def look_before(
-    target: Target,
+    target: ConnectedTable,
     permitted: PermittedOutput,
     parts: Mapping[str, PartitionFilter],
     others: Iterable[str] = (),
     also: Iterable[PartitionFilter] = (),
-) -> TableBefore:
+) -> TableStateBeforeStep:
     """Check the table that exists.
 
     Args:
@@ -110,12 +110,12 @@ def look_before(
     engine, written = target.engine, [*parts.values(), *also]
     with _reading(target, permitted):
         if (name := engine.find_table(target.name)) is None:
-            return TableBefore(has_rows=False, written=written, other_rows=0, others_fit=True)
+            return TableStateBeforeStep(has_rows=False, written=written, other_rows=0, others_fit=True)
         _, filled = _check_tables(target, name, permitted, parts, others, only_filled=True)
         children = () if any(parts.values()) else children_of(engine, name).values()
         row_sets = (*map(target.rows, parts.values()), *children)
         has_rows = any(map(engine.has_rows, row_sets))
-        before = TableBefore(has_rows, filled, _load_id(engine, target.sql, "max"), written)
+        before = TableStateBeforeStep(has_rows, filled, _load_id(engine, target.sql, "max"), written)
         if not all(written):
             return before
         outside = target.outside(written, target.sql)
@@ -124,11 +124,11 @@ def look_before(
 
 
 def look_after(
-    target: Target,
+    target: ConnectedTable,
     permitted: PermittedOutput,
     parts: Mapping[str, PartitionFilter],
     subject: str,
-    before: TableBefore,
+    before: TableStateBeforeStep,
     others: Iterable[str] = (),
 ) -> dict[str, MeasuredVersion]:
     """The content of each partition. If no column tells partitions apart, each has only the columns of the table.
@@ -185,11 +185,11 @@ def look_after(
 
 
 def _require_new_rows_seen(
-    target: Target,
-    name: Name,
+    target: ConnectedTable,
+    name: TableName,
     permitted: PermittedOutput,
     parts: Mapping[str, PartitionFilter],
-    before: TableBefore,
+    before: TableStateBeforeStep,
 ) -> None:
     """Refuse signs that the step has written outside of its partitions. Other runs may write theirs meanwhile.
 
@@ -215,7 +215,7 @@ def _require_new_rows_seen(
         raise _refusal(problem, f"These rows are outside this run's partitions. Check {check}.")
 
 
-def _reading(target: Target, permitted: PermittedOutput) -> AbstractContextManager[None]:
+def _reading(target: ConnectedTable, permitted: PermittedOutput) -> AbstractContextManager[None]:
     """A transaction for one look, unless the permit needs a digest or a check that this table cannot have."""
     engine = target.engine
     require_hashable(target, permitted)
@@ -235,7 +235,7 @@ def _load_id(engine: Engine, rows: str, which: str) -> str:
     return ""
 
 
-def _with_children(engine: Engine, name: Name, others: Iterable[str]) -> Iterator[tuple[str, Name]]:
+def _with_children(engine: Engine, name: TableName, others: Iterable[str]) -> Iterator[tuple[str, TableName]]:
     """Yield a table and each table whose name makes it a child of it, each with its path."""
     yield "", name
     begins, children = name[-1] + NESTED, children_of(engine, name)
@@ -248,8 +248,8 @@ def _with_children(engine: Engine, name: Name, others: Iterable[str]) -> Iterato
 
 
 def _check_tables(
-    target: Target,
-    name: Name,
+    target: ConnectedTable,
+    name: TableName,
     permitted: PermittedOutput,
     parts: Mapping[str, PartitionFilter],
     others: Iterable[str],
@@ -283,7 +283,9 @@ def _check_tables(
     return stored, list(dict.fromkeys(filter(None, columns)))
 
 
-def _excess_rows(engine: Engine, name: Name, rows: str, permitted: PermittedOutput) -> TermForm | None:
+def _excess_rows(
+    engine: Engine, name: TableName, rows: str, permitted: PermittedOutput
+) -> CodedReason | None:
     """The obligation that some rows of a table break."""
     if not permitted.obligations:
         return None
@@ -293,7 +295,7 @@ def _excess_rows(engine: Engine, name: Name, rows: str, permitted: PermittedOutp
     return excess_of(_WrittenRows(engine, name, "", rows), permitted) if engine.has_rows(rows) else None
 
 
-def _refusal(problem: TermForm, cure: str) -> UnwritableError:
+def _refusal(problem: CodedReason, cure: str) -> UnwritableError:
     """The error for data that stay in their table. The codes of staged data would say that they are discarded."""
     code = "column_not_permitted" if problem.code.startswith("staged_") else problem.code
     return unwritable(code, problem.message, cure, **problem.parameters)
@@ -302,7 +304,7 @@ def _refusal(problem: TermForm, cure: str) -> UnwritableError:
 class _WrittenRows(EngineRows):
     """The rows of a table, or of the child table at a path. Their columns are named as loaders name nested fields."""
 
-    def __init__(self, engine: Engine, table: Name, path: str, rows: str = "") -> None:
+    def __init__(self, engine: Engine, table: TableName, path: str, rows: str = "") -> None:
         super().__init__(engine, rows or engine.named(table), "written", f"Table {engine.named(table)}")
         self.table, self.path = table, path
 
@@ -326,7 +328,7 @@ def _column_cure(stored: Iterable[_WrittenRows], permitted: PermittedOutput) -> 
     return cure if places else ""
 
 
-def _why_hidden(engine: Engine, table: Name) -> str:
+def _why_hidden(engine: Engine, table: TableName) -> str:
     """Why a column that shows no value may have some: a view may get them at any time, and rights may hide rows."""
     obstacle = engine.obstacle(table) if engine.can_restrict else ""
     if obstacle.startswith(IS_VIEW):
@@ -334,7 +336,7 @@ def _why_hidden(engine: Engine, table: Name) -> str:
     return "row-level" if obstacle.startswith(HAS_ROW_SECURITY) else ""
 
 
-def _emptying_statement(engine: Engine, table: Name, columns: Collection[str]) -> str:
+def _emptying_statement(engine: Engine, table: TableName, columns: Collection[str]) -> str:
     """The statement that removes the values of some columns. The columns stay, because dlt expects them."""
     name = engine.named(table)
     if kind := _why_hidden(engine, table):

@@ -10,7 +10,7 @@ from typing import Final, TypeAlias, cast
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import parts_of
 
-Name: TypeAlias = tuple[str, ...]
+TableName: TypeAlias = tuple[str, ...]
 """The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""
 
 PARTS_MAX: Final = 3
@@ -71,7 +71,7 @@ class Table:
         parts = self.parts(str, asset)
         return any(text.lower() == ".".join(parts[begin:]).lower() for begin in range(len(parts)))
 
-    def parts(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME) -> Name:
+    def parts(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME) -> TableName:
         """The exact parts of the name; none if it is malformed.
 
         Args:

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any, Final, cast
 
-from comity.node.client import StepForm
+from comity.node.client import StepRequest
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.loaded_files import digest_of, is_installed, with_own_modules
 from comity.steps.evidence.measurement import (
@@ -27,7 +27,7 @@ from comity.steps.evidence.measurement import (
     real_place,
 )
 from comity.steps.evidence.source_scanner import text_of
-from comity.steps.evidence.sources import Code, with_sources
+from comity.steps.evidence.sources import ProjectCode, with_sources
 
 _LIBRARY: Final = sysconfig.get_path("stdlib")
 _FORKED_WITHOUT_EXEC: Final = 0x40
@@ -113,8 +113,8 @@ def calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Pa
 
 
 def with_source(
-    form: StepForm, measured: CodeMeasurement, caller: FrameType
-) -> tuple[StepForm, CodeMeasurement]:
+    form: StepRequest, measured: CodeMeasurement, caller: FrameType
+) -> tuple[StepRequest, CodeMeasurement]:
     """Add the source of a step. Its entry is the nearest calling file that names all outputs, or else the outermost.
 
     There is none if that code has no file, cannot be read, or is not the code that this process has loaded.
@@ -123,7 +123,7 @@ def with_source(
     with contextlib.suppress(ConfigError, OSError):
         entry = next((f for f in files if f and outputs.issubset(text_of(str(f)).strings)), files[-1])
         if entry is not None:
-            code, inner = Code(entry), map(str, files[: files.index(entry)])
+            code, inner = ProjectCode(entry), map(str, files[: files.index(entry)])
             own = code.own([code.entry, *(file for file in inner if not is_installed(file))])
             if not _may_be_stale(own | code.shared):
                 return with_sources(form, measured, dict.fromkeys(outputs, code.source(own)))

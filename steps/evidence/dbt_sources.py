@@ -41,7 +41,7 @@ _COMPUTED: Final = re.compile(r"""\b(ref|source)\s*\((?!(\s*(\w+\s*=\s*)?(['"][^
 
 
 @dataclass(slots=True)
-class _Part:
+class _DbtResource:
     """A model, a table of a source, or the files that all models share. `text` has its code and its settings."""
 
     files: dict[str, str] = field(default_factory=dict[str, str])
@@ -69,14 +69,14 @@ class DbtSources:
     def __init__(self, root: Path) -> None:
         self.root, self.places = root, dict[str, Path]()
         """The project's folder, and the files of settings and of local packages by their paths in the lists."""
-        self._shared, self._parts = _Part(), defaultdict[str, _Part](_Part)
+        self._shared, self._parts = _DbtResource(), defaultdict[str, _DbtResource](_DbtResource)
         try:
             self.name = str(self._read())
         except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError) as exc:
             raise ConfigError(f"Cannot hash the dbt project in {root}: {exc}") from exc
         self.entries = {PACKAGES: _LOCK} if _LOCK in self._shared.files else {}
         """The file of each model that has a table, by its name."""
-        self._inlined = defaultdict[str, list[_Part]](list)
+        self._inlined = defaultdict[str, list[_DbtResource]](list)
         for name, part in self._parts.items():
             materialized = part.setting("materialized")
             if part.entry and materialized.strip("'\" ") != "ephemeral":
@@ -115,7 +115,7 @@ class DbtSources:
                     waiting.append(parent)
         return lists
 
-    def _reached(self, first: _Part, named: set[str] | None) -> dict[str, str]:
+    def _reached(self, first: _DbtResource, named: set[str] | None) -> dict[str, str]:
         """The files of a part, with those of the ephemeral models and sources that it reaches."""
         files, waiting, seen = dict(first.files), self._named(first) if named is None else named, set[str]()
         while waiting:
@@ -125,7 +125,7 @@ class DbtSources:
                 waiting |= self._named(part) - seen
         return files
 
-    def _named(self, part: _Part) -> set[str]:
+    def _named(self, part: _DbtResource) -> set[str]:
         return set(self._inlined if _COMPUTED.search(part.text) else _QUOTED.findall(part.text))
 
     def _read(self) -> object:
@@ -141,7 +141,7 @@ class DbtSources:
             for entry in document.get("models") or ()
             for version in entry.get("versions") or ()
         }
-        inherited: list[tuple[_Part, str]] = []
+        inherited: list[tuple[_DbtResource, str]] = []
         for kind, path, folders in (file for file in files if file[0] != "yaml"):
             text = "" if kind == "seed" else (self.root / path).read_text("utf-8", "replace")
             snapshots = re.findall(r"\{%-?\s*snapshot\s+(\w+)", text) if kind == "snapshot" else []

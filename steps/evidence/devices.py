@@ -21,7 +21,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Hardware, HardwareEvidence
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 from comity.steps.evidence.tpm import Tpm, read_by
@@ -34,29 +34,29 @@ DIGEST_BYTES: Final = {0x4: 20, 0xB: 32, 0xC: 48, 0xD: 64, 0x12: 32}
 """The sizes of the digests in an event log, by TCG's number of the algorithm."""
 
 
-class Device(Protocol):
+class AttestationDevice(Protocol):
     kind: Hardware
 
     def identity(self) -> tuple[bytes, bytes]:
         """Return a TPM's endorsement certificate and the `TPMT_PUBLIC` of its attestation key. Either may be empty."""
         ...
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
         """Return evidence that contains the nonce. A TPM adds the secrets of `wrapped` that it can unwrap."""
         ...
 
 
-def device_of(text: str, certificate: str = "") -> Device:
+def device_of(text: str, certificate: str = "") -> AttestationDevice:
     """The device that COMITY_ATTESTER names, unopened. `certificate` is the file of `COMITY_TPM_CERTIFICATE`."""
     kind, colon, place = text.strip().partition(":")
     if kind == "tpm2" and (place or not colon):
         return Tpm(Path(place or "/dev/tpmrm0"), certificate_file=Path(certificate) if certificate else None)
     if kind in ("snp", "tdx") and place and Path(place).is_file():
-        return Program("snp" if kind == "snp" else "tdx", place)
+        return ProgramDevice("snp" if kind == "snp" else "tdx", place)
     if kind in ("snp", "tdx") and (place or not colon):
-        return KernelReports("snp" if kind == "snp" else "tdx", Path(place or REPORTS))
+        return ConfigfsTsmDevice("snp" if kind == "snp" else "tdx", Path(place or REPORTS))
     if kind in ("nitro", "snp_vtpm") and place:
-        return Program("nitro" if kind == "nitro" else "snp_vtpm", place)
+        return ProgramDevice("nitro" if kind == "nitro" else "snp_vtpm", place)
     raise ConfigError(
         f"Invalid COMITY_ATTESTER value {text!r}. Set it to tpm2, snp, or tdx (each with an optional :PATH),"
         " or to nitro:PROGRAM, snp_vtpm:PROGRAM, snp:PROGRAM, or tdx:PROGRAM."
@@ -64,7 +64,7 @@ def device_of(text: str, certificate: str = "") -> Device:
 
 
 @dataclass
-class KernelReports:
+class ConfigfsTsmDevice:
     """The reports of a confidential machine, through configfs-tsm of Linux."""
 
     kind: Hardware
@@ -73,7 +73,7 @@ class KernelReports:
     def identity(self) -> tuple[bytes, bytes]:
         return b"", b""
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:  # noqa: ARG002
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:  # noqa: ARG002
         try:
             entry = Path(tempfile.mkdtemp(prefix="comity-", dir=self.folder))
             try:
@@ -91,7 +91,7 @@ class KernelReports:
         logged = replace(quoted, event_log=_event_log()) if self.kind == "tdx" else quoted
         return _bounded(logged if len(encode(logged)) <= QUOTED_BYTES_MAX else quoted, self.folder)
 
-    def _request_report(self, entry: Path, nonce: bytes) -> Quoted:
+    def _request_report(self, entry: Path, nonce: bytes) -> HardwareEvidence:
         provider = _read(entry / "provider").decode(errors="replace").strip()
         if provider != PROVIDERS[self.kind]:
             raise OSError(
@@ -110,7 +110,7 @@ class KernelReports:
                 f"Another process wrote to {entry} while the attestation report was being generated. Stop"
                 " that process."
             )
-        return Quoted(report=report, certificates=_certificates(table))
+        return HardwareEvidence(report=report, certificates=_certificates(table))
 
 
 def _read(path: Path) -> bytes:
@@ -146,7 +146,7 @@ def _event_log() -> bytes:
 
 
 @dataclass
-class Program:
+class ProgramDevice:
     """A program of the operator. It gets the nonce in hex as its one argument, and prints the evidence."""
 
     kind: Hardware
@@ -155,9 +155,9 @@ class Program:
     def identity(self) -> tuple[bytes, bytes]:
         return b"", b""
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:  # noqa: ARG002
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:  # noqa: ARG002
         try:
-            return _bounded(Quoted(report=self._run(nonce)), self.program)
+            return _bounded(HardwareEvidence(report=self._run(nonce)), self.program)
         except (OSError, subprocess.TimeoutExpired) as error:
             reason = error.strerror if isinstance(error, OSError) else "it timed out"
             raise ConfigError(
@@ -182,7 +182,7 @@ class Program:
                     os.killpg(child.pid, signal.SIGKILL)
 
 
-def _bounded(quoted: Quoted, source: Path | str) -> Quoted:
+def _bounded(quoted: HardwareEvidence, source: Path | str) -> HardwareEvidence:
     if not quoted.report or len(encode(quoted)) > QUOTED_BYTES_MAX:
         problem = f"exceeds {QUOTED_BYTES_MAX} bytes" if quoted.report else "is empty"
         raise ConfigError(

@@ -19,7 +19,7 @@ from types import FrameType, FunctionType
 from typing import Any, Final
 
 from comity.steps.evidence.loaded_files import is_installed
-from comity.steps.evidence.name_resolution import Names, functions_in, is_class
+from comity.steps.evidence.name_resolution import NameResolver, functions_in, is_class
 from comity.steps.evidence.write_call_patterns import copies_to_file, writing_name
 
 FUNCTIONS_MAX: Final = 200
@@ -30,7 +30,7 @@ _STANDARD_LIBRARY: Final = f"{sysconfig.get_path('stdlib')}/"
 
 
 @dataclass(frozen=True, slots=True)
-class OwnWrite:
+class DirectWrite:
     call: str
     """Such as `to_csv`, or `COPY` for SQL."""
     path: str
@@ -38,9 +38,9 @@ class OwnWrite:
     """0 if the line is unknown."""
 
 
-def own_writes(function: Callable[..., object]) -> list[OwnWrite]:
+def own_writes(function: Callable[..., object]) -> list[DirectWrite]:
     """The writing calls in a function, and in the project's code that it uses. It is empty if there is no source."""
-    scan = _Scan()
+    scan = _WriteScanner()
     with suppress(Exception):
         # The innermost function is the project's, also if the project is an installed package.
         *_, (innermost, _) = functions_in(function, None)
@@ -49,9 +49,9 @@ def own_writes(function: Callable[..., object]) -> list[OwnWrite]:
     return scan.finished()
 
 
-def own_writes_in_block(frame: FrameType) -> list[OwnWrite]:
+def own_writes_in_block(frame: FrameType) -> list[DirectWrite]:
     """The same for the body of the `with` statement that a frame is entering."""
-    scan = _Scan(_package_of(frame.f_globals))
+    scan = _WriteScanner(_package_of(frame.f_globals))
     with suppress(Exception):
         path, line = frame.f_code.co_filename, frame.f_lineno
         for node in _nodes_around(path, line, frame.f_globals):
@@ -62,22 +62,22 @@ def own_writes_in_block(frame: FrameType) -> list[OwnWrite]:
     return scan.finished()
 
 
-def find_writes_in_source(source: str, path: str) -> list[OwnWrite]:
+def find_writes_in_source(source: str, path: str) -> list[DirectWrite]:
     """Return the writing calls in code that is not imported, such as a dbt Python model."""
-    scan = _Scan()
+    scan = _WriteScanner()
     with suppress(Exception):
         scan.read(path, ast.parse(source).body, {})
     return scan.finished()
 
 
-class _Scan:
+class _WriteScanner:
     def __init__(self, package: str = "") -> None:
         self.package = package
-        self._writes: dict[OwnWrite, None] = {}
+        self._writes: dict[DirectWrite, None] = {}
         self._seen: set[tuple[FunctionType, int]] = set()
         self._waiting: deque[tuple[FunctionType, object]] = deque()
 
-    def finished(self) -> list[OwnWrite]:
+    def finished(self) -> list[DirectWrite]:
         while self._waiting:
             with suppress(Exception):
                 self._read_function(*self._waiting.popleft())
@@ -120,20 +120,20 @@ class _Scan:
 
     def read(self, path: str, parts: Sequence[ast.AST], values: dict[str, Any]) -> None:
         nodes = [node for part in parts for node in ast.walk(part)]
-        names = Names(values, nodes)
+        names = NameResolver(values, nodes)
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-        writes: list[OwnWrite] = []
+        writes: list[DirectWrite] = []
         for node in nodes:
             if isinstance(node, ast.Call):
-                writes.append(OwnWrite(self._writing_name(node, names), path, node.func.end_lineno or 0))
+                writes.append(DirectWrite(self._writing_name(node, names), path, node.func.end_lineno or 0))
             elif isinstance(node, ast.Name | ast.Attribute):
                 # A function may be passed on, as to a pool of threads.
                 self.follow(names.value(node), names.owner(node))
             if isinstance(node, ast.expr) and node not in docstrings and copies_to_file(names.text(node)):
-                writes.append(OwnWrite("COPY", path, node.lineno))
+                writes.append(DirectWrite("COPY", path, node.lineno))
         self._writes |= {write: None for write in sorted(writes, key=lambda write: write.line) if write.call}
 
-    def _writing_name(self, call: ast.Call, names: Names) -> str:
+    def _writing_name(self, call: ast.Call, names: NameResolver) -> str:
         callee = names.value(call.func)
         if is_class(callee):
             self.follow(inspect.getattr_static(callee, "__init__"), callee)

@@ -14,7 +14,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.code_files import until_changed
 from comity.steps.evidence.measurement import (
@@ -28,7 +28,7 @@ from comity.steps.evidence.measurement import (
     own_distributions,
     real_place,
 )
-from comity.steps.evidence.source_scanner import FILE_BYTES_MAX, Text, text_of, text_of_cells
+from comity.steps.evidence.source_scanner import FILE_BYTES_MAX, ScannedFile, text_of, text_of_cells
 from comity.steps.tables.formats import UnwritableError
 
 AGAIN_S: Final = 1.0
@@ -42,7 +42,7 @@ _LIBRARIES: Final = tuple(
 _remembered_digest: Final = until_changed(file_digest)
 
 
-class LoadedFiles:
+class LoadedFileMonitor:
     """The files of this process, from the beginning of some work.
 
     A file is read only if its times say that something was done to it. An installed file is then compared with its
@@ -71,7 +71,7 @@ class LoadedFiles:
             yield from touched
 
 
-def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None:
+def require_unchanged(code: CodeMeasurement, loaded: LoadedFileMonitor | None) -> None:
     """Raise `UnwritableError` unless the measured code is the code that will run or, with `loaded`, that has run."""
     try:
         if changed := code.changed(ran=loaded is not None):
@@ -81,7 +81,7 @@ def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None
                 f"{changed}, which this process had loaded, was modified while the step was running."
             )
     except ConfigError as exc:
-        raise UnwritableError(TermForm("context_drifted", message=str(exc))) from exc
+        raise UnwritableError(CodedReason("context_drifted", message=str(exc))) from exc
 
 
 @functools.lru_cache(maxsize=1)
@@ -128,7 +128,7 @@ def _imported_by(path: str) -> set[str]:
     return _own_files(_imports(text_of(path), Path(path)))
 
 
-def _imports(text: Text, file: Path) -> Iterator[str]:
+def _imports(text: ScannedFile, file: Path) -> Iterator[str]:
     """The files that a text imports. If it computes imports or changes `sys.path`, its strings are tried too."""
     names = {f"{module.removesuffix('.')}.{name}" for module, name, _ in text.imports}
     is_computed, places = "*.py" in text.paths, list[str]()

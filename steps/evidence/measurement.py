@@ -25,7 +25,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-from comity.node.client import ContextForm
+from comity.node.client import StepMeasurement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
@@ -292,7 +292,7 @@ def measure_distributions(
         for place in dict.fromkeys(os.path.realpath(entry or ".") for entry in search_path):
             if not Path(place).is_dir():
                 continue
-            installed = _Installed(place, suspects)
+            installed = _InstallDirectory(place, suspects)
             for entry in os.scandir(place):
                 if entry.name.endswith(".dist-info") and entry.is_dir():
                     recorded.add(_distribution(Path(entry.path), installed))
@@ -308,7 +308,7 @@ def measure_distributions(
 
 
 @dataclass(slots=True)
-class _Installed:
+class _InstallDirectory:
     """The installed files of one directory that may have been edited, and the rows of its RECORDs."""
 
     place: str
@@ -391,7 +391,7 @@ def is_touched(path: str, since_ns: int) -> bool:
         return folder.stat().st_ctime_ns >= since_ns
 
 
-def measure_context(code: CodeMeasurement) -> ContextForm:
+def measure_context(code: CodeMeasurement) -> StepMeasurement:
     """The evidence of this process. What is installed is measured once: imported modules do not change.
 
     Raises:
@@ -399,7 +399,7 @@ def measure_context(code: CodeMeasurement) -> ContextForm:
     """
     distributions = own_distributions()
     digest, files = code.whole or (code.digest, code.files)
-    return ContextForm(
+    return StepMeasurement(
         python=f"{platform.python_implementation()} {platform.python_version()}",
         platform=sysconfig.get_platform(),
         distributions=distributions.digest,
@@ -519,7 +519,7 @@ def _words_of(text: bytes) -> set[bytes]:
     return set(text.translate(_TO_SPACES).split())
 
 
-def _distribution(info: Path, installed: _Installed) -> tuple[str, str, bytes]:
+def _distribution(info: Path, installed: _InstallDirectory) -> tuple[str, str, bytes]:
     """The name and version in a `.dist-info` directory, and the digest of its RECORD."""
     name, _, version = info.name.removesuffix(".dist-info").partition("-")
     record = info / "RECORD"
@@ -527,7 +527,7 @@ def _distribution(info: Path, installed: _Installed) -> tuple[str, str, bytes]:
     return re.sub(r"[-_.]+", "-", name).lower(), version, digest
 
 
-def _record_digest(record: Path, info_name: str, installed: _Installed) -> bytes:
+def _record_digest(record: Path, info_name: str, installed: _InstallDirectory) -> bytes:
     """SHA-256 over the rows of a RECORD that depend neither on the place nor on the installer.
 
     Rows outside of the site directory are scripts, which name their interpreter; byte code has no digest; and

@@ -16,7 +16,7 @@ _DEPTH_MAX: Final = 8
 """Wrappers around a function, or assignments behind a name, that are followed. Both can form a circle."""
 
 
-class Names:
+class NameResolver:
     """The values of the names in some code, as far as they are known. A class also stands for its instances."""
 
     def __init__(self, values: dict[str, Any], nodes: Sequence[ast.AST] = ()) -> None:
@@ -105,7 +105,7 @@ def _annotated(holder: Any, name: str, values: dict[str, Any]) -> Any:
     with suppress(Exception):
         annotation = inspect.get_annotations(holder).get(name)
         if isinstance(annotation, str):
-            return Names(values).value(ast.parse(annotation, mode="eval").body, _DEPTH_MAX // 2)
+            return NameResolver(values).value(ast.parse(annotation, mode="eval").body, _DEPTH_MAX // 2)
         return next(iter(getattr(annotation, "__args__", ())), annotation)
     return None
 

@@ -51,7 +51,7 @@ _VALUE: Final = re.compile(r"(?:\w+\.)*(?:(?!Assets)[A-Z]\w*|get\w*ogger|compile
 
 
 @dataclass(slots=True)
-class Text:
+class ScannedFile:
     """One file. Only `digest`, `paths` and `runs` are known of a file that is not Python."""
 
     digest: str
@@ -86,12 +86,12 @@ class Text:
 
 
 @until_changed
-def text_of(path: str) -> Text:
+def text_of(path: str) -> ScannedFile:
     """Raises: OSError: the file cannot be read, or is too large."""
     if Path(path).stat().st_size > FILE_BYTES_MAX:
         raise OSError(f"{path} exceeds {FILE_BYTES_MAX:,} bytes")
     data = Path(path).read_bytes().replace(b"\r\n", b"\n")
-    text, whole = Text(sha256(data).hex()), data.decode("utf-8-sig", "replace").replace("\r", "\n")
+    text, whole = ScannedFile(sha256(data).hex()), data.decode("utf-8-sig", "replace").replace("\r", "\n")
     if not path.endswith(".py"):
         text.paths.update(_FILE.findall(whole))
         text.runs = _modules_run(whole)
@@ -110,14 +110,14 @@ def text_of(path: str) -> Text:
     return text
 
 
-def strings_in(text: Text, code: str) -> list[str]:
+def strings_in(text: ScannedFile, code: str) -> list[str]:
     """The strings in a part of a file's code."""
     return [text.strings[int(at)] for at in re.findall(r'"(\d+)f?"', code) if int(at) < len(text.strings)]
 
 
-def text_of_cells(cells: list[str]) -> Text:
+def text_of_cells(cells: list[str]) -> ScannedFile:
     """The imports of a notebook."""
-    text = Text("", code=_ASIDE.sub("", "\n".join(cells)))
+    text = ScannedFile("", code=_ASIDE.sub("", "\n".join(cells)))
     _read_imports(text)
     return text
 
@@ -127,7 +127,7 @@ def _modules_run(words: str) -> list[str]:
     return [name + ending for name in names for ending in ("", ".__main__")]
 
 
-def _read_imports(text: Text) -> None:
+def _read_imports(text: ScannedFile) -> None:
     code = text.code
     text.runs = _modules_run(" ".join(text.strings))
     for match in _IMPORT.finditer(code):
@@ -141,7 +141,7 @@ def _read_imports(text: Text) -> None:
             text.paths.add("*.py")
 
 
-def _read_paths(text: Text) -> None:
+def _read_paths(text: ScannedFile) -> None:
     strings = set(text.strings)
     if 'f"' in text.code:
         # In `here / "sql" / "a.sql"`, the first string does not stand for the whole folder.
@@ -157,7 +157,7 @@ def _read_paths(text: Text) -> None:
             text.paths.add(string)
 
 
-def _read_statements(text: Text) -> None:
+def _read_statements(text: ScannedFile) -> None:
     text.acts = "Definitions" in text.code and ("resources" in text.code or "executor" in text.code)
     decorators: list[str] = []
     for statement in _STATEMENT.split(text.code):

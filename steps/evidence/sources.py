@@ -18,12 +18,12 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import Final
 
-from comity.node.client import SourcesForm, StepForm
+from comity.node.client import SourceManifest, StepRequest
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.code_files import SUFFIXES, code_files
 from comity.steps.evidence.loaded_files import is_installed
 from comity.steps.evidence.measurement import FILES_MAX, CodeMeasurement, code_root, module_files
-from comity.steps.evidence.source_scanner import Text, text_of
+from comity.steps.evidence.source_scanner import ScannedFile, text_of
 
 _INIT: Final = "/__init__.py"
 _DISCOVERS: Final = (
@@ -37,16 +37,16 @@ _CLIMBS: Final = re.compile(r"parent\.parent|parents\[|dirname\([\w.]*dirname")
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class AssetSource:
     """The lists of one source. `changed` gives a file that is no longer as it was listed; else it is empty."""
 
     lists: list[dict[str, str]]
     changed: Callable[[], str]
 
 
-def sources_form(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourcesForm:
+def sources_form(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourceManifest:
     """The form with the lists of each asset. It has equal lists once."""
-    form, by_content, by_id = SourcesForm(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
+    form, by_content, by_id = SourceManifest(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
     for asset, lists in sources.items():
         for file_list in lists:
             if id(file_list) not in by_id:
@@ -57,15 +57,15 @@ def sources_form(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourcesForm
 
 
 def with_sources(
-    form: StepForm, code: CodeMeasurement, sources: Mapping[str, Source]
-) -> tuple[StepForm, CodeMeasurement]:
+    form: StepRequest, code: CodeMeasurement, sources: Mapping[str, AssetSource]
+) -> tuple[StepRequest, CodeMeasurement]:
     """A step with the sources of its outputs, and its code, which then also counts as changed if a source does."""
     listed = sources_form({name: source.lists for name, source in sources.items()})
     watched = list(dict.fromkeys(source.changed for source in sources.values()))
     return replace(form, sources=listed), replace(code, sources=watched)
 
 
-class Code:
+class ProjectCode:
     """The project around an entry: the file that governs definitions, or runs a step. Each file is read once.
 
     Raises:
@@ -79,7 +79,7 @@ class Code:
         self.root = str(top.parent if self._is_package else top)
         self._is_alone = self._is_package and (is_installed(str(top)) or self.root == "/")
         self._home = str(top) if self._is_alone else self.root.removesuffix("/src") or self.root
-        self._texts: dict[str, Text] = {}
+        self._texts: dict[str, ScannedFile] = {}
         self._entries, self._below = cache(_entries), cache(_below)
         self.edges, self._named = cache(self._edges), cache(self._files_named)
         self._module, self._single = cache(self._find_module), cache(self._listed_alone)
@@ -87,7 +87,7 @@ class Code:
         self.reachable = self._closure([self.entry], self._loaded_by)
         self._loaded = {self.entry, *map(os.path.abspath, module_files())}
 
-    def text(self, path: str) -> Text:
+    def text(self, path: str) -> ScannedFile:
         if path not in self._texts:
             if len(self._texts) >= FILES_MAX or not path.isprintable():
                 raise ConfigError(
@@ -134,7 +134,7 @@ class Code:
         modules = {path for path in self.reachable if self.text(path).may_make}
         return modules.union(path for path in self.discovered if not path.endswith(".py")) - self.shared
 
-    def made_by(self, functions: Collection[tuple[str, str]]) -> Source:
+    def made_by(self, functions: Collection[tuple[str, str]]) -> AssetSource:
         """The source of a definition that runs these functions, each given by its file and its qualified name."""
         known = [(self._by_real.get(os.path.realpath(file), file), name) for file, name in functions]
         if len(known) == 1 and known[0][0] in self.reachable and known[0][1] in self.text(known[0][0]).assets:
@@ -142,7 +142,7 @@ class Code:
         beside = {file for file, _ in known if file not in self._files_of_makers and os.path.isfile(file)}
         return self.source(self.makers.union(file for file in beside if not is_installed(file)))
 
-    def source(self, roots: Iterable[str]) -> Source:
+    def source(self, roots: Iterable[str]) -> AssetSource:
         """The shared list, and a list for each own file. So a launch of many assets has each file once."""
         files = self.own(roots)
         while joining := [
@@ -152,7 +152,7 @@ class Code:
         ]:
             files |= self.own(joining)
         lists = [self._shared_list, *map(self._single, sorted(files - self.shared))]
-        return Source(lists, lambda: self._changed_file(files | self.shared))
+        return AssetSource(lists, lambda: self._changed_file(files | self.shared))
 
     @cached_property
     def _registering(self) -> dict[str, set[str]]:

@@ -13,14 +13,14 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from comity.node.client import SourcesForm
+from comity.node.client import SourceManifest
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.name_escaping import parts_of
 from comity.steps.evidence.code_files import code_files
 from comity.steps.evidence.dbt_sources import PROJECT, DbtSources
-from comity.steps.evidence.source_scanner import Text, strings_in, text_of
-from comity.steps.evidence.sources import Code
+from comity.steps.evidence.source_scanner import ScannedFile, strings_in, text_of
+from comity.steps.evidence.sources import ProjectCode
 from comity.steps.tables.formats import as_sentence
 
 _TEST: Final = re.compile(r"(?:^|/)(?:test_\w+|\w+_test|conftest)\.py$")
@@ -47,7 +47,7 @@ class CheckoutSource:
 
     @property
     def digest(self) -> bytes:
-        return SourcesForm(self.lists, {"": list(range(len(self.lists)))}).digests([""])[""]
+        return SourceManifest(self.lists, {"": list(range(len(self.lists)))}).digests([""])[""]
 
     @property
     def files(self) -> dict[str, str]:
@@ -99,10 +99,10 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
 
 
 @dataclass(frozen=True, slots=True)
-class _Candidate:
+class _AssetProducer:
     """Code that makes assets. `names` are those that it declares, without prefixes; "" stands for computed ones."""
 
-    code: Code
+    code: ProjectCode
     file: str
     roots: set[str]
     names: set[str]
@@ -129,7 +129,7 @@ class _Candidate:
 
 
 def _models(
-    checkout: Path, candidates: Sequence[_Candidate], faults: list[str]
+    checkout: Path, candidates: Sequence[_AssetProducer], faults: list[str]
 ) -> Iterator[tuple[str, CheckoutSource]]:
     """Each model of dbt by its name, with each op that may run it. Adds to `faults` why a project cannot be read."""
     ops = [maker.code.source(maker.roots).lists for maker in candidates if maker.runs_dbt]
@@ -164,7 +164,7 @@ def _models_named(
     ]
 
 
-def _makers_of(candidates: Sequence[_Candidate], pattern: str) -> list[_Candidate]:
+def _makers_of(candidates: Sequence[_AssetProducer], pattern: str) -> list[_AssetProducer]:
     """The code that declares a name; if none does, the code that may compute it."""
     parts = [part for part in parts_of(pattern) if "*" not in part]
     declaring = [maker for maker in candidates if any(_can_end(pattern, name) for name in maker.names)]
@@ -182,27 +182,31 @@ def _can_end(pattern: str, name: str) -> bool:
     return bool(name) and parts_of(pattern)[-1] in ("*", "**", parts_of(name)[-1])
 
 
-def _candidates(checkout: Path, hinted: set[str]) -> Iterator[_Candidate]:
+def _candidates(checkout: Path, hinted: set[str]) -> Iterator[_AssetProducer]:
     paths = hinted.union(
         str(path) for name, path in code_files(checkout, ()).items() if not _TEST.search(name)
     )
     texts = {path: text_of(path) for path in sorted(paths) if path.endswith(".py")}
     for entry in _files_calling(texts, "govern"):
-        code = Code(Path(entry))
+        code = ProjectCode(Path(entry))
         for path in sorted(code.reachable):
             if (text := code.text(path)).assets:
-                yield _Candidate(code, path, {path}, {n for func in text.assets for n in _names(text, func)})
+                yield _AssetProducer(
+                    code, path, {path}, {n for func in text.assets for n in _names(text, func)}
+                )
         has_factory = any(code.text(path).factories for path in code.reachable)
         computes_names = has_factory or code.makers & code.discovered - texts.keys()
-        yield _Candidate(code, entry, code.makers, {""} if computes_names else set())
+        yield _AssetProducer(code, entry, code.makers, {""} if computes_names else set())
     for entry in _files_calling(texts, "step"):
         text = texts[entry]
         names = set(strings_in(text, "".join(_OUTPUTS.findall(text.code))))
         is_computed = not names or any("{" in name for name in names) or _COMPUTED.search(text.code)
-        yield _Candidate(Code(Path(entry)), entry, {entry}, names | ({""} if is_computed else set()))
+        yield _AssetProducer(
+            ProjectCode(Path(entry)), entry, {entry}, names | ({""} if is_computed else set())
+        )
 
 
-def _names(text: Text, function: str) -> set[str]:
+def _names(text: ScannedFile, function: str) -> set[str]:
     """The names that the decorators of a function give."""
     decorators = text.assets[function]
     if not re.search(r"multi_asset|_assets\b|\b(?:name|key)\s*=", decorators):
@@ -211,10 +215,10 @@ def _names(text: Text, function: str) -> set[str]:
     return names | {""} if not names or "multi_asset" in decorators else names
 
 
-def _files_calling(texts: Mapping[str, Text], function: str) -> list[str]:
+def _files_calling(texts: Mapping[str, ScannedFile], function: str) -> list[str]:
     """The files that call a function of Comity: by themselves, or through a function of another file."""
 
-    def calls(text: Text, package: str, names: Collection[str]) -> bool:
+    def calls(text: ScannedFile, package: str, names: Collection[str]) -> bool:
         bound = [entry for entry in text.imports if package in f"{entry[0]}.{entry[1]}".split(".")]
         aliases = [alias for _, name, alias in bound if name in names and alias]
         return bool(bound) and any(

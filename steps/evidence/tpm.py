@@ -22,7 +22,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from comity.protocol.decision_inputs.evidence import PCRS, Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import PCRS, Hardware, HardwareEvidence
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import MEMBERS_MAX
 
@@ -65,7 +65,7 @@ ENDORSEMENT_KEYS: Final = {
 """By the index of the certificate: the key's usual handle, TCG's template, and the sizes of the numbers in it."""
 
 
-class Command(IntEnum):
+class TpmCommandCode(IntEnum):
     CreatePrimary = 0x131
     ActivateCredential = 0x147
     NV_Read = 0x14E
@@ -79,12 +79,12 @@ class Command(IntEnum):
     PCR_Read = 0x17E
 
 
-class RefusedError(ConfigError):
+class TpmCommandError(ConfigError):
     """The TPM answered a command with an error code."""
 
     def __init__(self, path: Path, command: int, code: int) -> None:
         advice = ADVICE.get(code, f"To decode it, run `tpm2_rc_decode {code:#x}`.")
-        name = next((known.name for known in Command if known == command), hex(command))
+        name = next((known.name for known in TpmCommandCode if known == command), hex(command))
         super().__init__(f"The TPM at {path} rejected {name} with error code {code:#x}. {advice}")
         self.code = code
 
@@ -107,7 +107,7 @@ def read_by(deadline: float, descriptor: int, size: int) -> bytes:
     return os.read(descriptor, size)
 
 
-class Connection:
+class TpmConnection:
     """An open TPM. Its keys and sessions are flushed when `loaded` closes."""
 
     def __init__(self, path: Path, descriptor: int) -> None:
@@ -141,7 +141,7 @@ class Connection:
         deadline = time.monotonic() + PATIENCE_S
         while code := int.from_bytes((answer := self.exchange(request, deadline))[6:10]):
             if time.monotonic() > deadline or not (code in BUSY or self.freed(code)):
-                raise RefusedError(self.path, command, code)
+                raise TpmCommandError(self.path, command, code)
             time.sleep(PAUSE_S)
         return answer[10:]
 
@@ -149,7 +149,7 @@ class Connection:
         """Flush the handles that a killed process has left in swtpm, which serves only this connection now."""
         if code not in FULL or not self.path.is_socket():
             return False
-        listed = self.call(Command.GetCapability, (), struct.pack(">III", 1, FULL[code], 64))[9:]
+        listed = self.call(TpmCommandCode.GetCapability, (), struct.pack(">III", 1, FULL[code], 64))[9:]
         left = {handle for (handle,) in struct.iter_unpack(">I", listed)} - self.handles
         for handle in left:
             self.flush(handle)
@@ -157,8 +157,8 @@ class Connection:
 
     def flush(self, handle: int) -> None:
         self.handles.discard(handle)
-        with suppress(OSError, RefusedError):
-            self.call(Command.FlushContext, [handle])
+        with suppress(OSError, TpmCommandError):
+            self.call(TpmCommandCode.FlushContext, [handle])
 
     def held(self, answer: bytes, until: ExitStack) -> int:
         handle = int.from_bytes(answer[:4])
@@ -169,21 +169,21 @@ class Connection:
     def primary(self, template: bytes) -> tuple[int, bytes]:
         """Derive a key in the endorsement hierarchy. Return its handle and its `TPMT_PUBLIC`."""
         body = sized(bytes(4)) + sized(template) + bytes(6)
-        answer = self.call(Command.CreatePrimary, [ENDORSEMENT], body, PASSWORD)
+        answer = self.call(TpmCommandCode.CreatePrimary, [ENDORSEMENT], body, PASSWORD)
         return self.held(answer, self.loaded), first_of(answer[8:])
 
     def stored(self, index: int) -> bytes:
         """Return the content of an index, or nothing if there is none."""
         try:
-            size = int.from_bytes(first_of(self.call(Command.NV_ReadPublic, [index]))[-2:])
-        except RefusedError as refused:
+            size = int.from_bytes(first_of(self.call(TpmCommandCode.NV_ReadPublic, [index]))[-2:])
+        except TpmCommandError as refused:
             if refused.code != NO_SUCH_HANDLE:
                 raise
             return b""
         data = b""
         for offset in range(0, min(size, MESSAGE_BYTES_MAX), 512):
             part = struct.pack(">HH", min(512, size - offset), offset)
-            data += first_of(self.call(Command.NV_Read, [index, index], part, PASSWORD)[4:])
+            data += first_of(self.call(TpmCommandCode.NV_Read, [index, index], part, PASSWORD)[4:])
         return data
 
     def certificate(self) -> tuple[int, bytes]:
@@ -195,14 +195,14 @@ class Connection:
 
     def authorities(self) -> bytes:
         """Return the certificates of authorities that the TPM holds. Nobody else may have them."""
-        with suppress(RefusedError):
+        with suppress(TpmCommandError):
             return b"".join(takewhile(bool, map(self.stored, CHAIN_INDEXES)))
         return b""
 
     def endorsement_key(self, index: int, certificate: bytes) -> int:
         handle, template, sizes = ENDORSEMENT_KEYS[index]
-        with suppress(RefusedError):
-            public = first_of(self.call(Command.ReadPublic, [handle]))
+        with suppress(TpmCommandError):
+            public = first_of(self.call(TpmCommandCode.ReadPublic, [handle]))
             if public.startswith(template) and public[-32:] in certificate:
                 return handle
         return self.primary(template + b"".join(sized(bytes(size)) for size in sizes))[0]
@@ -213,17 +213,21 @@ class Connection:
             session = PASSWORD
             if not is_high:
                 policy = sized(os.urandom(16)) + bytes.fromhex("0000 01 0010 000b")
-                session = self.held(self.call(Command.StartAuthSession, [NULL, NULL], policy), session_ends)
-                self.call(Command.PolicySecret, [ENDORSEMENT, session], bytes(10), PASSWORD)
-            with suppress(RefusedError):
+                session = self.held(
+                    self.call(TpmCommandCode.StartAuthSession, [NULL, NULL], policy), session_ends
+                )
+                self.call(TpmCommandCode.PolicySecret, [ENDORSEMENT, session], bytes(10), PASSWORD)
+            with suppress(TpmCommandError):
                 keys = [key, endorsement_key]
-                return first_of(self.call(Command.ActivateCredential, keys, wrapped, PASSWORD, session)[4:])
+                return first_of(
+                    self.call(TpmCommandCode.ActivateCredential, keys, wrapped, PASSWORD, session)[4:]
+                )
         return None
 
     def registers(self) -> bytes:
         values = b""
         for some in (PCRS[:8], PCRS[8:]):  # One answer has at most eight.
-            listed = self.call(Command.PCR_Read, (), _selection(some))[18:]
+            listed = self.call(TpmCommandCode.PCR_Read, (), _selection(some))[18:]
             values += b"".join(listed[at + 2 : at + 34] for at in range(0, len(listed), 34))
         if len(values) != 32 * len(PCRS):
             raise ConfigError(
@@ -257,9 +261,9 @@ def _opened(path: Path) -> int:
 
 
 @contextmanager
-def connected(path: Path) -> Generator[Connection]:
+def connected(path: Path) -> Generator[TpmConnection]:
     try:
-        connection = Connection(path, _opened(path))
+        connection = TpmConnection(path, _opened(path))
         connection.loaded.callback(os.close, connection.descriptor)
         with connection.loaded:
             yield connection
@@ -298,14 +302,14 @@ class Tpm:
     kind: Hardware = "tpm2"
     certificate_file: Path | None = None
 
-    def _certificate(self, tpm: Connection) -> tuple[int, bytes]:
+    def _certificate(self, tpm: TpmConnection) -> tuple[int, bytes]:
         return _read_certificate(self.certificate_file) if self.certificate_file else tpm.certificate()
 
     def identity(self) -> tuple[bytes, bytes]:
         with connected(self.path) as tpm:
             return self._certificate(tpm)[1], tpm.primary(ATTESTATION_KEY)[1]
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
         with connected(self.path) as tpm:
             index, certificate = self._certificate(tpm)
             key, public = tpm.primary(ATTESTATION_KEY)
@@ -318,11 +322,11 @@ class Tpm:
             for _ in range(QUOTES_MAX):
                 registers = tpm.registers()
                 answer = tpm.call(
-                    Command.Quote, [key], sized(nonce) + b"\x00\x10" + _selection(PCRS), PASSWORD
+                    TpmCommandCode.Quote, [key], sized(nonce) + b"\x00\x10" + _selection(PCRS), PASSWORD
                 )
                 report = first_of(answer[4:])
                 if report.endswith(hashlib.sha256(registers).digest()):
-                    return Quoted(
+                    return HardwareEvidence(
                         report=report,
                         certificates=certificates,
                         signature=answer[6 + len(report) : 4 + int.from_bytes(answer[:4])],

@@ -91,7 +91,7 @@ def run_command(
         return CommandExit(0, left)
 
 
-def _remain_after(is_left: Callable[[], bool], signals: _Signals, wait_s: float) -> bool:
+def _remain_after(is_left: Callable[[], bool], signals: _SignalForwarder, wait_s: float) -> bool:
     """Whether processes are still left when the time is up, or when a signal ends the wait."""
     deadline = time.monotonic() + wait_s
     while is_left():
@@ -133,7 +133,7 @@ def _adopts() -> bool:
     return adopted == 0
 
 
-def _wait_for_exit(process: subprocess.Popen[bytes], signals: _Signals, *, adopts: bool) -> int:
+def _wait_for_exit(process: subprocess.Popen[bytes], signals: _SignalForwarder, *, adopts: bool) -> int:
     """Wait for a command, and return its exit status.
 
     Adopted processes that end before it are reaped. Otherwise a command that waits for one of them to disappear would
@@ -160,7 +160,7 @@ def _has_children() -> bool:
 
 
 @dataclass(slots=True)
-class _Signals:
+class _SignalForwarder:
     """Passes signals on to the command. Signals that arrive before it starts are passed on when it has started.
 
     `late`: a signal arrived when the command had ended. `woken`: a file descriptor that becomes readable when a signal
@@ -212,10 +212,10 @@ def _wake(_number: int, _frame: FrameType | None) -> None:
 
 
 @contextmanager
-def _passing_on() -> Generator[_Signals, None, None]:
+def _passing_on() -> Generator[_SignalForwarder, None, None]:
     woken, wakes = os.pipe()
     os.set_blocking(wakes, False)
-    signals = _Signals(woken)
+    signals = _SignalForwarder(woken)
     # Signals that are ignored, as under nohup, stay ignored in the command.
     heard = [number for number in _PASSED_ON if signal.getsignal(number) is not signal.SIG_IGN]
     before = {number: signal.signal(number, signals.passed) for number in heard}

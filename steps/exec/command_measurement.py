@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client import ContextForm
+from comity.node.client import StepMeasurement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
@@ -33,7 +33,7 @@ class ProcessMeasurement:
 
     digest: str
     files: int
-    context: ContextForm | None
+    context: StepMeasurement | None
     source: list[dict[str, str]]
     """As `command_source` gives it."""
 

@@ -20,18 +20,18 @@ from typing import TYPE_CHECKING, TypeAlias
 import msgspec
 
 from comity.node.client import (
-    InputForm,
+    CodedReason,
+    InputSpec,
     NodeError,
-    OutputForm,
+    OutputSpec,
     PermittedOutput,
-    SourcesForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
+    SourceManifest,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.client.step_schemas import StepOutcome
 from comity.node.client.version_responses import ExecReport, OutputState
-from comity.protocol.decision_inputs.execution_modes import Way
+from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 from comity.protocol.decision_inputs.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import asset_word
@@ -48,38 +48,44 @@ from comity.steps.lifecycle.errors import StepDeferred, StepError
 from comity.steps.lifecycle.exports import observe
 from comity.steps.lifecycle.permit_requests import GOES_AHEAD, WAIT_SLICE_S, decided
 from comity.steps.lifecycle.staged_output import StagedOutput
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.launch_tickets import authority
 from comity.steps.node_access.node_location import client_of, node_place
 from comity.steps.node_access.preview_selection import preview_of
-from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, PatientClient
+from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, RetryingClient
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole
-from comity.steps.storage.files.named_file import NamedFile, require_whole
+from comity.steps.storage.files.named_file import NamedFileStore, require_whole
 from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import finish_recorded
-from comity.steps.storage.interfaces import FileError, FileMissingError, MeasuredVersion, Slot, WrittenFile
+from comity.steps.storage.interfaces import (
+    AssetPartition,
+    FileError,
+    FileMissingError,
+    MeasuredVersion,
+    WrittenFile,
+)
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.formats import FileFormatError, UnwritableError
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
 
-Say: TypeAlias = Callable[[str], None]
+NotifyCallback: TypeAlias = Callable[[str], None]
 
 
 @dataclass(slots=True)
-class MadeOutput:
+class OutputReport:
     """The result for one output."""
 
     asset: str
     file: str
     became: OutputState = "not_made"
     actuation: str = ""
-    causes: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
     columns_withheld: list[str] = field(default_factory=list[str])
     rows_withheld: int = 0
     changes: list[str] = field(default_factory=list[str])
@@ -93,17 +99,17 @@ class ProcessReport:
     intent: str
     run: str
     permit: str = ""
-    way: Way = "staged"
+    way: ExecutionMode = "staged"
     status: int | None = None
-    causes: list[TermForm] = field(default_factory=list[TermForm])
-    needs: list[TermForm] = field(default_factory=list[TermForm])
+    causes: list[CodedReason] = field(default_factory=list[CodedReason])
+    needs: list[CodedReason] = field(default_factory=list[CodedReason])
     votes: dict[str, str] = field(default_factory=dict[str, str])
     inputs: dict[str, str] = field(default_factory=dict[str, str])
     """By name: the actuation that vouches for the input."""
-    outputs: dict[str, MadeOutput] = field(default_factory=dict[str, MadeOutput])
+    outputs: dict[str, OutputReport] = field(default_factory=dict[str, OutputReport])
 
 
-def run_process(intent: TomlDocument, say: Say) -> ExecReport:
+def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
     """Run a process as its intent file says. This is the entry point for `comity exec`.
 
     Args:
@@ -117,8 +123,8 @@ def run_process(intent: TomlDocument, say: Say) -> ExecReport:
     """
     plan = read_plan(intent)
     require_assets(plan, intent)
-    client = PatientClient(client_of(node_place(plan.home)), max(plan.wait_s, NODE_WAIT_S_MIN))
-    report: ExecReport = msgspec.to_builtins(_Process(plan, client, say).run())
+    client = RetryingClient(client_of(node_place(plan.home)), max(plan.wait_s, NODE_WAIT_S_MIN))
+    report: ExecReport = msgspec.to_builtins(_ProcessRunner(plan, client, say).run())
     return report
 
 
@@ -135,7 +141,7 @@ def require_assets(plan: ProcessPlan, document: TomlDocument) -> None:
 
 
 @dataclass(slots=True, kw_only=True)
-class _CommandCourse(Course):
+class _CommandLifecycle(StepLifecycle):
     """The course of a command. Its code is the command with the files that the plan names."""
 
     plan: ProcessPlan
@@ -153,22 +159,22 @@ class _CommandCourse(Course):
                     self._is_same = not has_packages or measure_distributions(sys.path) == own_distributions()
         if not self._is_same:
             message = "The command's source files or installed packages changed while it was running."
-            raise UnwritableError(TermForm("context_drifted", message=message))
+            raise UnwritableError(CodedReason("context_drifted", message=message))
 
 
 @dataclass(slots=True)
-class _Process:
+class _ProcessRunner:
     """One process, from its intent to its outputs."""
 
     plan: ProcessPlan
-    client: PatientClient
-    say: Say
+    client: RetryingClient
+    say: NotifyCallback
 
     def run(self) -> ProcessReport:
         plan = self.plan
         governed = read_governed_assets(node_place(plan.home))
         if causes := foreign_output_causes([output.asset for output in plan.outputs.values()], governed):
-            return self._report(StepAnswer(intent="", outcome="refuse", causes=causes))
+            return self._report(StepResponse(intent="", outcome="refuse", causes=causes))
         measured = measure_process(plan.command, Path(plan.folder), plan.code)
         for output in plan.outputs.values():
             store = plan.store(output)
@@ -177,14 +183,14 @@ class _Process:
         form = self._form(measured)
         if not (lacking := unreviewable(plan.command, Path(plan.folder), measured.source)):
             lists = {output.asset: [0, 1] for output in form.outputs}
-            form = replace(form, sources=SourcesForm(measured.source, lists))
+            form = replace(form, sources=SourceManifest(measured.source, lists))
         answer = decided(self.client, form, plan.wait_s, self._say_waiting, Path(plan.folder))
         if lacking and any(need.code == "code_review" for need in answer.needs):
             self.say(f"no code review can apply to this command, because {lacking}")
         report = self._report(answer)
         if answer.outcome not in GOES_AHEAD:
             return report
-        course = _CommandCourse(
+        course = _CommandLifecycle(
             self.client,
             form,
             answer,
@@ -209,7 +215,7 @@ class _Process:
         course.exports.note_stop(cause for output in report.outputs.values() for cause in output.causes)
         return report
 
-    def _work(self, course: Course, report: ProcessReport) -> None:
+    def _work(self, course: StepLifecycle, report: ProcessReport) -> None:
         """Run the command, and settle its outputs.
 
         Raises:
@@ -241,7 +247,7 @@ class _Process:
                 course.say_failed()
                 return
             outputs = [
-                _Output(name, plan.outputs[name], plan.store(plan.outputs[name]), place, ended.left)
+                _CommandOutput(name, plan.outputs[name], plan.store(plan.outputs[name]), place, ended.left)
                 for name, place in places.items()
             ]
             # A copy of a column needs its decision before anything is stored.
@@ -262,7 +268,7 @@ class _Process:
         if codes := [cause.code for entry in report.outputs.values() for cause in entry.causes]:
             course.say_failed(codes)
 
-    def _report(self, answer: StepAnswer) -> ProcessReport:
+    def _report(self, answer: StepResponse) -> ProcessReport:
         """The report before the command is started."""
         plan = self.plan
         return ProcessReport(
@@ -275,22 +281,22 @@ class _Process:
             needs=list(answer.needs),
             votes=dict(answer.votes),
             outputs={
-                name: MadeOutput(output.asset, str(plan.store(output).file_in(kept_in(answer))))
+                name: OutputReport(output.asset, str(plan.store(output).file_in(kept_in(answer))))
                 for name, output in plan.outputs.items()
             },
         )
 
-    def _form(self, measured: ProcessMeasurement) -> StepForm:
+    def _form(self, measured: ProcessMeasurement) -> StepRequest:
         plan = self.plan
         credential, ticket = authority(preview_of(os.environ) or plan.credential, plan.ticket)
-        return StepForm(
+        return StepRequest(
             orchestrator="comity-exec",
             run=plan.run,
             step=plan.step,
             job=plan.job,
             code=measured.digest,
             outputs=[
-                OutputForm(
+                OutputSpec(
                     output.asset,
                     output.partition,
                     list(output.columns) if output.columns is not None else None,
@@ -302,7 +308,7 @@ class _Process:
                 )
                 for output in plan.outputs.values()
             ],
-            inputs=[InputForm(entry.asset, entry.partition) for entry in plan.inputs.values()],
+            inputs=[InputSpec(entry.asset, entry.partition) for entry in plan.inputs.values()],
             location=plan.location,
             revision=plan.revision,
             purpose=plan.purpose,
@@ -313,11 +319,11 @@ class _Process:
             together=True,
         )
 
-    def _say_waiting(self, answer: StepAnswer, needs: str, _left_s: float) -> None:
+    def _say_waiting(self, answer: StepResponse, needs: str, _left_s: float) -> None:
         needs = needs if answer.outcome == "defer" else "a quorum of members to become reachable"
         self.say(f"intent {answer.intent[:16]} is waiting for {needs}")
 
-    def _all_permitted(self, course: Course) -> dict[str, PermittedOutput]:
+    def _all_permitted(self, course: StepLifecycle) -> dict[str, PermittedOutput]:
         """Each output's permitted part, by its name in the plan. Raises if any is excluded or unenforceable."""
         permitted = dict(zip(self.plan.outputs, course.all_permitted(), strict=False))
         for name, output in permitted.items():
@@ -331,7 +337,7 @@ class _Process:
         return permitted
 
     def _copy_inputs(
-        self, folder: Callable[[bool], Path], course: Course, report: ProcessReport
+        self, folder: Callable[[bool], Path], course: StepLifecycle, report: ProcessReport
     ) -> dict[str, str]:
         """Verify the inputs, and copy each into `folder(is_sealed)`. Returns the variables with their paths."""
         variables: dict[str, str] = {}
@@ -352,7 +358,7 @@ class _Process:
         return variables
 
     def _permit_variables(
-        self, answer: StepAnswer, permitted: Mapping[str, PermittedOutput]
+        self, answer: StepResponse, permitted: Mapping[str, PermittedOutput]
     ) -> dict[str, str]:
         """The environment variables that describe the permit."""
         allowed = {
@@ -374,16 +380,16 @@ class _Process:
 
 
 @dataclass(frozen=True, slots=True)
-class _Output:
+class _CommandOutput:
     """One output, which the command was to write to `place`. `left`: whether its processes may still write."""
 
     name: str
     planned: PlannedOutput
-    store: NamedFile
+    store: NamedFileStore
     place: Path
     left: bool
 
-    def compare(self, course: Course) -> None:
+    def compare(self, course: StepLifecycle) -> None:
         """Look at the values of a table. Raises as `Course.compare`."""
         if self.left or self.planned.format == "file":
             return
@@ -398,7 +404,7 @@ class _Output:
             )
         course.compare(self.planned.asset, written, self.store.described)
 
-    def put_plain(self, report: MadeOutput) -> None:
+    def put_plain(self, report: OutputReport) -> None:
         """Put an ungoverned output in place, without a record. Raises `FileError`, also if it may be unfinished."""
         self._require_finished()
         file = read_file(self.place)
@@ -408,7 +414,7 @@ class _Output:
         AssetFolder(self.store.file.parent, shared=False).write(self.store.file, file.data)
         report.became = "ungoverned"
 
-    def settle(self, course: Course, report: MadeOutput) -> None:
+    def settle(self, course: StepLifecycle, report: OutputReport) -> None:
         """Check, record and promote an output. `report` says what became of it, also after a `FileError`."""
         permitted = course.permitted(self.planned.asset, self.planned.partition)
         if not (self.left or os.path.lexists(self.place)):
@@ -451,13 +457,13 @@ class _Output:
                 " running. Make the command wait for them before it exits."
             )
 
-    def _not_written(self, asset: str) -> TermForm:
+    def _not_written(self, asset: str) -> CodedReason:
         """The cause if the command wrote no output. It also helps if the command writes to `file` directly."""
         message = (
             f"The command did not write {asset}. It must write to the path in the environment variable"
             f" {_variable_of(self.name)}, and Comity then moves the file to {self.store.file}."
         )
-        return TermForm("file_missing", {"asset": asset}, message=message)
+        return CodedReason("file_missing", {"asset": asset}, message=message)
 
 
 class _WrittenOutput(StagedOutput):
@@ -465,9 +471,9 @@ class _WrittenOutput(StagedOutput):
 
     must_fit = True
 
-    def __init__(self, course: Course, output: _Output) -> None:
+    def __init__(self, course: StepLifecycle, output: _CommandOutput) -> None:
         planned, self._output = output.planned, output
-        slot = Slot.named(planned.asset, planned.partition)
+        slot = AssetPartition.named(planned.asset, planned.partition)
         super().__init__(course, output.store, {slot: planned.written(output.place)})
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
@@ -538,5 +544,5 @@ def _variable_of(name: str) -> str:
     return f"COMITY_OUTPUT_{name.upper()}"
 
 
-def _cause_of(exc: FileError) -> TermForm:
-    return TermForm("file_unusable", message=str(exc))
+def _cause_of(exc: FileError) -> CodedReason:
+    return CodedReason("file_unusable", message=str(exc))

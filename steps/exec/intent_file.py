@@ -15,7 +15,7 @@ from comity.protocol.serialization.name_escaping import has_member
 from comity.protocol.serialization.toml_document import TomlDocument
 from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
 from comity.steps.storage.disk.local_paths import local_path, require_room
-from comity.steps.storage.files.named_file import NamedFile
+from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.interfaces import WrittenFile
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX
 from comity.steps.tables.formats import FORMATS, MEDIA_TYPES
@@ -53,8 +53,8 @@ _WANTED: Final = {
 }
 """The values of keys. The others are text of at most 255 characters, as the schema says itself."""
 
-Text: TypeAlias = Annotated[str, msgspec.Meta(max_length=TEXT_MAX)]
-Named: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=TEXT_MAX)]
+ShortText: TypeAlias = Annotated[str, msgspec.Meta(max_length=TEXT_MAX)]
+NonEmptyText: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=TEXT_MAX)]
 PathText: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=PATH_MAX)]
 FileFormat: TypeAlias = Literal["parquet", "csv", "file"]
 """`file`: bytes that Comity does not read as a table. Such an output is made whole or not at all."""
@@ -70,9 +70,9 @@ class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         partition: The partition key.
     """
 
-    asset: Named
+    asset: NonEmptyText
     file: PathText
-    partition: Text = ""
+    partition: ShortText = ""
 
     @property
     def partners(self) -> bool:
@@ -103,18 +103,18 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             groups that are defined by a withheld column.
     """
 
-    asset: Named
+    asset: NonEmptyText
     file: PathText
-    partition: Text = ""
+    partition: ShortText = ""
     format: FileFormat = "parquet"
-    media_type: Text = ""
-    columns: Annotated[tuple[Named, ...], msgspec.Meta(max_length=COLUMNS_MAX)] | None = None
+    media_type: ShortText = ""
+    columns: Annotated[tuple[NonEmptyText, ...], msgspec.Meta(max_length=COLUMNS_MAX)] | None = None
     versions: Annotated[int, msgspec.Meta(ge=0, le=VERSIONS_MAX)] = VERSIONS_KEPT
     external_effect: bool = False
     beyond_permit: Literal["restrict", "discard"] = "restrict"
-    separator: Text = ""
-    encoding: Text = ""
-    decimal: Text = ""
+    separator: ShortText = ""
+    encoding: ShortText = ""
+    decimal: ShortText = ""
     header: int = 0
     units: bool | None = None
 
@@ -163,17 +163,17 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     home: Annotated[str, msgspec.Meta(max_length=PATH_MAX)]
     folder: PathText
-    run: Named
+    run: NonEmptyText
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=4_096)]
-    step: Named
+    step: NonEmptyText
     outputs: Annotated[dict[str, PlannedOutput], msgspec.Meta(min_length=1, max_length=FILES_MAX)]
     inputs: Annotated[dict[str, PlannedInput], msgspec.Meta(max_length=FILES_MAX)] = {}
-    job: Text = ""
-    purpose: Text = ""
-    location: Text = ""
-    revision: Text = ""
+    job: ShortText = ""
+    purpose: ShortText = ""
+    location: ShortText = ""
+    revision: ShortText = ""
     code: Annotated[tuple[PathText, ...], msgspec.Meta(max_length=FILES_MAX)] = ()
-    credential: Text = ""
+    credential: ShortText = ""
     ticket: str = ""
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=WAIT_S_MAX)] = 0.0
     quiet_output: bool = False
@@ -183,10 +183,10 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The path of a file that the intent file names."""
         return Path(self.folder, local_path("file", file))
 
-    def store(self, planned: PlannedInput | PlannedOutput) -> NamedFile:
+    def store(self, planned: PlannedInput | PlannedOutput) -> NamedFileStore:
         """The store of an input or an output. An input is never parsed, so its format does not matter."""
         file = self.path(planned.file)
-        store = NamedFile(file.parent, name=file.name)
+        store = NamedFileStore(file.parent, name=file.name)
         if isinstance(planned, PlannedInput):
             return store
         store = replace(store, versions=planned.versions, narrows=planned.narrows)

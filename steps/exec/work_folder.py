@@ -22,7 +22,7 @@ from typing import Final
 from comity.node.os_utils.memory_folder import memory_folder
 from comity.steps.storage.disk.asset_folder import NEXT_FOLDER
 from comity.steps.storage.disk.file_system import PRIVATE
-from comity.steps.storage.disk.large_files import LargeFile, ReadFile
+from comity.steps.storage.disk.large_files import InMemoryFile, LargeFile
 from comity.steps.storage.disk.locks import WriterLock, is_left
 from comity.steps.storage.interfaces import FileError
 
@@ -32,7 +32,7 @@ _READ_ONLY: Final = 0o400
 
 
 def prepare_file(
-    folder: Path, kind: str, name: str, file: Path, read: ReadFile | LargeFile | None = None
+    folder: Path, kind: str, name: str, file: Path, read: InMemoryFile | LargeFile | None = None
 ) -> Path:
     """Make the folder of an input or output, copy an input there, and return the file's path. Raises `FileError`."""
     path = folder / kind / name / file.name

@@ -14,8 +14,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from comity.steps.lakes.partitions import Where
-    from comity.steps.lakes.snapshot import Lake
+    from comity.steps.lakes.partitions import PartitionSelector
+    from comity.steps.lakes.snapshot import LakeSnapshot
 
 _LIBRARIES: Final = ("deltalake", "pyiceberg")
 
@@ -29,7 +29,7 @@ def can_import_library() -> bool:
     return any(map(find_spec, _LIBRARIES))
 
 
-def lake_in(value: Any, where: Where, *, as_loaded: bool = False) -> Lake | None:
+def lake_in(value: Any, where: PartitionSelector, *, as_loaded: bool = False) -> LakeSnapshot | None:
     """The newest snapshot of a `DeltaTable` or of a table of pyiceberg, or its own; None for any other value."""
     libraries = {base.__module__.partition(".")[0] for base in value.__class__.__mro__}
     if "deltalake" in libraries and hasattr(value, "table_uri"):
@@ -38,9 +38,9 @@ def lake_in(value: Any, where: Where, *, as_loaded: bool = False) -> Lake | None
         version = value.version() if as_loaded else None
         return delta_at(value.table_uri, value._storage_options, where, version)  # noqa: SLF001  # it has no public name
     if "pyiceberg" in libraries and hasattr(value, "metadata_location"):
-        from comity.steps.lakes.iceberg import Iceberg, iceberg_in
+        from comity.steps.lakes.iceberg import IcebergSnapshot, iceberg_in
 
         if as_loaded:
-            return Iceberg(copy.copy(value), where)
+            return IcebergSnapshot(copy.copy(value), where)
         return iceberg_in(value.catalog, value.name(), where)
     return None

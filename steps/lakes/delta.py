@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
 
-from comity.steps.lakes.partitions import Where, fitting, partition_test
-from comity.steps.lakes.snapshot import DataFile, Lake
+from comity.steps.lakes.partitions import PartitionSelector, fitting, partition_test
+from comity.steps.lakes.snapshot import DataFile, LakeSnapshot
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.parquet_reader import ParquetReader, microsecond_options
@@ -38,19 +38,19 @@ def delta_library() -> Any:
 
 
 def delta_at(
-    uri: str, options: Mapping[str, str] | None, where: Where, version: int | None = None
-) -> Lake | None:
+    uri: str, options: Mapping[str, str] | None, where: PartitionSelector, version: int | None = None
+) -> LakeSnapshot | None:
     """The newest snapshot of a table, or another version; None if there is no table."""
     library = delta_library()
     if not library.DeltaTable.is_deltatable(uri, options or None):
         return None
-    return Delta(library.DeltaTable(uri, version, options or None), options or None, where)
+    return DeltaSnapshot(library.DeltaTable(uri, version, options or None), options or None, where)
 
 
-class Delta(Lake):
+class DeltaSnapshot(LakeSnapshot):
     format = "delta"
 
-    def __init__(self, table: Any, options: Mapping[str, str] | None, where: Where) -> None:
+    def __init__(self, table: Any, options: Mapping[str, str] | None, where: PartitionSelector) -> None:
         super().__init__(unquote(table.table_uri), where)
         self._table, self.name = table, f"the Delta table {self.location.removeprefix('file://')}"
         self._options = options
@@ -158,10 +158,10 @@ class Delta(Lake):
             return False
         return not Path(file).exists() if file.startswith("/") else super().lacks(file)
 
-    def earlier(self) -> Iterator[Lake]:
+    def earlier(self) -> Iterator[LakeSnapshot]:
         for version in reversed(range(self._table.version())):
             table = type(self._table)(self._table.table_uri, version, self._options)
-            yield Delta(table, self._options, self.where)
+            yield DeltaSnapshot(table, self._options, self.where)
 
     def _open(self, name: str, *, to_write: bool = False) -> Any:
         if to_write:

@@ -11,15 +11,15 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from comity.protocol.errors import ConfigError
-from comity.steps.lakes.delta import LOG, Delta, delta_library, log_of, store_of
-from comity.steps.lakes.history import History
+from comity.steps.lakes.delta import LOG, DeltaSnapshot, delta_library, log_of, store_of
+from comity.steps.lakes.history import TableHistory
 from comity.steps.tables.arrow import pa
 
 _RETENTION: Final = "delta.deletedFileRetentionDuration"
 _VERSIONED: Final = re.compile(rf"{LOG}/(\d{{20}})\.[^/]*")
 
 
-class DeltaHistory(History):
+class DeltaHistory(TableHistory):
     """Raises: ConfigError: there is no table. UnwritableError: the library is too old."""
 
     def __init__(self, uri: str) -> None:
@@ -30,7 +30,9 @@ class DeltaHistory(History):
             )
         self._table = library.DeltaTable(uri)
         self._store = store_of(self._table)
-        super().__init__(Delta(self._table, None, {}), import_module("pyarrow.fs").PyFileSystem(self._store))
+        super().__init__(
+            DeltaSnapshot(self._table, None, {}), import_module("pyarrow.fs").PyFileSystem(self._store)
+        )
         self._version, has_commits = self._table.version(), False
         for log, file, _ in _entries(self._store):
             self.named.add(self.name_of(file))
@@ -51,7 +53,10 @@ class DeltaHistory(History):
                     self.shared[self.name_of(absolute)] = f"the table {other}"
 
     def needed(self) -> set[str]:
-        return {self.name_of(data.file.name) for data in self.lake.files | Delta(self._table, None, {}).files}
+        return {
+            self.name_of(data.file.name)
+            for data in self.lake.files | DeltaSnapshot(self._table, None, {}).files
+        }
 
     def statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
         for log, file, action in _entries(self._store):
@@ -73,7 +78,7 @@ class DeltaHistory(History):
         self._table.update_incremental()
         if self._table.version() != self._version:
             raise self._changed()
-        Delta(self._table, None, {}).note_first_names()
+        DeltaSnapshot(self._table, None, {}).note_first_names()
         retention = self._table.metadata().configuration.get(_RETENTION, "interval 1 week")
         # A checkpoint would name the removed files, with the values of their partitions.
         self._table.alter.set_table_properties({_RETENTION: "interval 0 seconds"})

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
-from comity.steps.enforcement.checking import Result, require_within
+from comity.steps.enforcement.checking import TableToCheck, require_within
 from comity.steps.enforcement.column_names import allowed_names, any_case, changes_of_columns, named
 from comity.steps.enforcement.nested_fields import require_flat, unrestrictable
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
@@ -68,6 +68,6 @@ def _require_within(column: FileColumn, permitted: PermittedOutput) -> None:
         )
     table = pa.table({column.name: values})
     require_within(
-        Result([column.name], lambda _: [table], "added_to", any_case, what="A data file"), permitted
+        TableToCheck([column.name], lambda _: [table], "added_to", any_case, what="A data file"), permitted
     )
     require_flat(nested_columns(table.schema), permitted)

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
-from comity.steps.lakes.snapshot import Lake
+from comity.steps.lakes.snapshot import LakeSnapshot
 from comity.steps.storage.exchange.object_versions import versions_in
 from comity.steps.tables.formats import pluralize
 
-Progress: TypeAlias = Callable[[str, int, int], object]
+ProgressCallback: TypeAlias = Callable[[str, int, int], object]
 
 UNCOMMITTED_S: Final = 7 * 86_400
 """A younger file that no snapshot names may be a running writer's. Delta's `VACUUM` waits as long."""
@@ -37,7 +37,7 @@ _FILE_SYSTEMS: Final = ("hdfs", "viewfs")
 """Remote stores without object versions."""
 
 
-class History(ABC):
+class TableHistory(ABC):
     """A table with all files of its folder, by their names in it. The methods raise the errors of its library.
 
     Attributes:
@@ -54,7 +54,7 @@ class History(ABC):
     tags: Sequence[str] = ()
     further_folders: Sequence[str] = ()
 
-    def __init__(self, lake: Lake, files: Any) -> None:
+    def __init__(self, lake: LakeSnapshot, files: Any) -> None:
         self.lake, self._files, self._folder = lake, files, _local_path(lake.location)
         self.named, self.shared, self.apart = set[str](), dict[str, str](), set[str]()
         self._abandoned_before = time.time() - UNCOMMITTED_S
@@ -116,7 +116,7 @@ class History(ABC):
             old, key=lambda name: (bool(_LOG.fullmatch(name)), name.endswith(".avro"), "/snap-" in name, name)
         )
 
-    def remove(self, progress: Progress) -> list[str]:
+    def remove(self, progress: ProgressCallback) -> list[str]:
         """Expire the old snapshots, and delete their files. Returns these. Raises as `old_files`."""
         self.old_files()
         self._expire()

@@ -7,20 +7,20 @@ from collections.abc import Collection, Iterator, Sequence
 from importlib import import_module
 from typing import Any
 
-from comity.steps.lakes.partitions import Key, Where, fitting, meaning_of
-from comity.steps.lakes.snapshot import FIELD_ID, DataFile, File, Lake, id_of
+from comity.steps.lakes.partitions import PartitionKey, PartitionSelector, fitting, meaning_of
+from comity.steps.lakes.snapshot import FIELD_ID, DataFile, LakeSnapshot, TableFile, id_of
 from comity.steps.tables.arrow import Table, pa
 
 
-def iceberg_in(catalog: Any, name: str | Sequence[str], where: Where) -> Lake | None:
+def iceberg_in(catalog: Any, name: str | Sequence[str], where: PartitionSelector) -> LakeSnapshot | None:
     """The current snapshot of a table; None if there is no table."""
     try:
-        return Iceberg(catalog.load_table(name), where)
+        return IcebergSnapshot(catalog.load_table(name), where)
     except import_module("pyiceberg.exceptions").NoSuchTableError:
         return None
 
 
-def _partition_test(name: str, kind: Any, wanted: Key) -> Any:
+def _partition_test(name: str, kind: Any, wanted: PartitionKey) -> Any:
     terms = import_module("pyiceberg.expressions")
     if isinstance(wanted, str):
         return terms.EqualTo(name, wanted)
@@ -29,10 +29,10 @@ def _partition_test(name: str, kind: Any, wanted: Key) -> Any:
     return terms.And(terms.GreaterThanOrEqual(name, start), terms.LessThan(name, end))
 
 
-class Iceberg(Lake):
+class IcebergSnapshot(LakeSnapshot):
     format = "iceberg"
 
-    def __init__(self, table: Any, where: Where, snapshot: int | None = None) -> None:
+    def __init__(self, table: Any, where: PartitionSelector, snapshot: int | None = None) -> None:
         super().__init__(table.location(), where)
         self._table, self.name = table, f"the Iceberg table {'.'.join(table.name())}"
         self.schema = pa.schema(field.remove_metadata() for field in table.schema().as_arrow())
@@ -60,7 +60,7 @@ class Iceberg(Lake):
         self._entries = {data.file.name: task.file for data, task in self._tasks.items()}
 
     def _data_file(self, task: Any) -> DataFile:
-        def file(listed: Any) -> File:
+        def file(listed: Any) -> TableFile:
             return self._file(listed.file_path.removeprefix(f"{self.location}/"), listed.file_size_in_bytes)
 
         deletes, values = tuple(sorted(map(file, task.delete_files), key=str)), task.file.partition
@@ -103,9 +103,9 @@ class Iceberg(Lake):
                 value = pa.scalar(value, kind)
                 yield pa.field(field.name, value.type, metadata={FIELD_ID: str(field.source_id)}), value
 
-    def earlier(self) -> Iterator[Lake]:
+    def earlier(self) -> Iterator[LakeSnapshot]:
         for entry in reversed(self._table.history()[:-1]):
-            yield Iceberg(self._table, self.where, entry.snapshot_id)
+            yield IcebergSnapshot(self._table, self.where, entry.snapshot_id)
 
     def _open(self, name: str, *, to_write: bool = False) -> Any:
         io, path = self._table.io, self._path(name)

@@ -8,8 +8,8 @@ from importlib import import_module
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.steps.lakes.history import History
-from comity.steps.lakes.iceberg import Iceberg
+from comity.steps.lakes.history import TableHistory
+from comity.steps.lakes.iceberg import IcebergSnapshot
 
 _FOLDERS: Final = (
     "write.data.path",
@@ -20,7 +20,7 @@ _FOLDERS: Final = (
 """The properties of a table that put its files anywhere."""
 
 
-class IcebergHistory(History):
+class IcebergHistory(TableHistory):
     """Raises: ConfigError: there is no such catalog or table, or the table may not be pruned."""
 
     def __init__(self, catalog: str, name: str) -> None:
@@ -28,7 +28,7 @@ class IcebergHistory(History):
         io = import_module("pyiceberg.io.pyarrow").PyArrowFileIO(table.io.properties)
         scheme, host, path = io.parse_location(table.location())
         files = import_module("pyarrow.fs").SubTreeFileSystem(path, io.fs_by_scheme(scheme, host))
-        super().__init__(Iceberg(table, {}), files)
+        super().__init__(IcebergSnapshot(table, {}), files)
         self.further_folders = sorted(set(filter(None, map(table.properties.get, _FOLDERS))))
         refs = table.metadata.refs
         self.tags = sorted(tag for tag, ref in refs.items() if ref.snapshot_ref_type == "tag")

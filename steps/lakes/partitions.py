@@ -11,12 +11,12 @@ from comity.steps.engines.connections import period_of
 from comity.steps.tables.arrow import bare_fields, pa, pc
 from comity.steps.tables.formats import unwritable
 
-Key: TypeAlias = str | tuple[datetime, datetime]
-Where: TypeAlias = Mapping[str, Key]
+PartitionKey: TypeAlias = str | tuple[datetime, datetime]
+PartitionSelector: TypeAlias = Mapping[str, PartitionKey]
 """The rows of a partition: by column, a value or a window of time without a zone."""
 
 
-def meaning_of(key: Key, kind: Any) -> Key:
+def meaning_of(key: PartitionKey, kind: Any) -> PartitionKey:
     """In a column of dates or times, the key of a day, a month or a year means that period, in UTC."""
     if not isinstance(key, str) or not (pa.types.is_date(kind) or pa.types.is_timestamp(kind)):
         return key
@@ -29,7 +29,7 @@ def meaning_of(key: Key, kind: Any) -> Key:
     return time, time + timedelta(microseconds=1)
 
 
-def partition_test(name: str, kind: Any, key: Key) -> Any:
+def partition_test(name: str, kind: Any, key: PartitionKey) -> Any:
     """The expression of Arrow that is true for the rows of a partition."""
     wanted = meaning_of(key, kind)
     if isinstance(wanted, str):
@@ -39,7 +39,7 @@ def partition_test(name: str, kind: Any, key: Key) -> Any:
 
 
 @contextlib.contextmanager
-def fitting(key: Key, name: str, schema: Any) -> Generator[Any]:
+def fitting(key: PartitionKey, name: str, schema: Any) -> Generator[Any]:
     """Give the type of a column, to convert a key. Raises: UnwritableError: the column is missing, or the key unfit."""
     if name not in schema.names:
         raise unwritable("partitions_not_mapped", f"The partition column {name!r} is missing from the table.")
@@ -55,7 +55,7 @@ def fitting(key: Key, name: str, schema: Any) -> Generator[Any]:
         ) from None
 
 
-def rows_inside(rows: Any, where: Where, schema: Any) -> Any:
+def rows_inside(rows: Any, where: PartitionSelector, schema: Any) -> Any:
     """The rows of a partition, in the types of a table's schema. A column that is hard to compare excludes no row."""
     # Polars gives texts as views, from which Arrow cannot take rows.
     rows = rows.cast(pa.schema(bare_fields(rows.schema)))

@@ -11,7 +11,7 @@ from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
 from comity.steps.enforcement.column_names import allowed_names, any_case, changes_of_columns, replaced_names
 from comity.steps.lakes.hidden_columns import beyond_permit
-from comity.steps.lakes.history import History, Progress
+from comity.steps.lakes.history import ProgressCallback, TableHistory
 from comity.steps.lakes.snapshot import FileColumn
 from comity.steps.tables.arrow import pa
 
@@ -23,7 +23,7 @@ _WITHOUT_ROWS: Final = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class WithheldDataFinding:
     """A file with withheld data.
 
     Attributes:
@@ -38,17 +38,17 @@ class Finding:
 
 
 @dataclass
-class Search:
+class WithheldDataSearch:
     """One search. `declared` are columns that the asset is known to have had, and `skipped` files that are to go."""
 
-    history: History
+    history: TableHistory
     permits: Sequence[PermittedOutput]
     declared: Collection[str]
     skipped: Collection[str]
     searched: set[str] = field(default_factory=set[str])
     _shown: dict[str, bool] = field(default_factory=dict[str, bool])
 
-    def findings(self, progress: Progress) -> list[Finding]:
+    def findings(self, progress: ProgressCallback) -> list[WithheldDataFinding]:
         history = self.history
         current = {
             history.name_of(file.name): file.name
@@ -70,7 +70,9 @@ class Search:
             if beyond or (has_deleted_rows and self._filters_rows()):
                 remedy = self._rewriting(beyond) if name in current else self._why_kept(name)
                 findings.append(
-                    Finding(name, sorted({column.name for column in beyond}), name in current, remedy)
+                    WithheldDataFinding(
+                        name, sorted({column.name for column in beyond}), name in current, remedy
+                    )
                 )
         return findings
 
@@ -83,7 +85,7 @@ class Search:
         left = set(self.history.modified).difference(self.skipped, self.searched)
         return {name for name in left if not _WITHOUT_ROWS.fullmatch(name)}
 
-    def _in_logs(self, current: Collection[str]) -> Iterator[Finding]:
+    def _in_logs(self, current: Collection[str]) -> Iterator[WithheldDataFinding]:
         by_log: dict[str, set[str]] = {}
         for log, file, filled in self.history.statistics():
             if log in self.skipped:
@@ -103,7 +105,7 @@ class Search:
             if log in self.history.shared:
                 remedy = self._why_kept(log)
             if beyond:
-                yield Finding(log, sorted(beyond), current=False, remedy=remedy)
+                yield WithheldDataFinding(log, sorted(beyond), current=False, remedy=remedy)
 
     def _filters_rows(self) -> bool:
         return any(

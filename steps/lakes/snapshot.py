@@ -16,14 +16,14 @@ import msgspec
 
 from comity.node.os_utils.local_files import digest_and_size
 from comity.protocol.serialization.encoding import pack
-from comity.steps.lakes.partitions import Where
+from comity.steps.lakes.partitions import PartitionSelector
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.parquet_reader import ParquetReader
-from comity.steps.tables.table_inspection import SeenTable
+from comity.steps.tables.table_inspection import InspectedTable
 
-Hashes: TypeAlias = dict[str, tuple[str, int]]
+FileHashes: TypeAlias = dict[str, tuple[str, int]]
 """The SHA-256 (hex) and the size of files, by their marks."""
 
 _NOTES: Final = "_comity"
@@ -36,7 +36,7 @@ _NO_VALUE: Final = ("null", "__HIVE_DEFAULT_PARTITION__")
 
 
 @dataclass(frozen=True, slots=True)
-class File:
+class TableFile:
     """A file below a table. Its `mark` changes with its name and size, and on a local disk with each write."""
 
     name: str
@@ -54,10 +54,10 @@ class DataFile:
         hides_rows: whether it keeps rows that are marked as deleted.
     """
 
-    file: File
+    file: TableFile
     rows: int
     facts: tuple[str, ...]
-    deletes: tuple[File, ...] = ()
+    deletes: tuple[TableFile, ...] = ()
     hides_rows: bool = False
 
 
@@ -77,7 +77,7 @@ class FileColumn:
     read: Callable[[], Any]
 
 
-class Lake(ABC):
+class LakeSnapshot(ABC):
     """A snapshot. The methods raise the errors of the format's library.
 
     Attributes:
@@ -95,7 +95,7 @@ class Lake(ABC):
     files: frozenset[DataFile]
     other_snapshots = frozenset[int]()
 
-    def __init__(self, location: str, where: Where) -> None:
+    def __init__(self, location: str, where: PartitionSelector) -> None:
         self.location, self.where = location.rstrip("/"), where
         self.selected = where
 
@@ -104,7 +104,7 @@ class Lake(ABC):
         """Some columns of some files, without deleted rows. Rows of the snapshot's other files may be among them."""
 
     @abstractmethod
-    def earlier(self) -> Iterator[Lake]:
+    def earlier(self) -> Iterator[LakeSnapshot]:
         """The snapshots before this one, the newest first."""
 
     @abstractmethod
@@ -159,7 +159,7 @@ class Lake(ABC):
             cells = ParquetReader(opened).read([name])[name]
         return pc.struct_field(cells, [inner]) if inner else cells
 
-    def seen_with_deleted_rows(self) -> SeenTable:
+    def seen_with_deleted_rows(self) -> InspectedTable:
         """The table as its files have it."""
 
         def parts(names: Sequence[str]) -> Iterator[Table]:
@@ -173,19 +173,21 @@ class Lake(ABC):
         for data in self.files:
             with self._open(data.file.name) as opened:
                 rows[data.file.name] = ParquetReader(opened).rows
-        return SeenTable(self.schema.names, lambda: sum(rows.values()), parts, schemas=lambda: [self.schema])
+        return InspectedTable(
+            self.schema.names, lambda: sum(rows.values()), parts, schemas=lambda: [self.schema]
+        )
 
     def _path(self, name: str) -> str:
         return name if ":/" in name or name.startswith("/") else f"{self.location}/{name}"
 
-    def _file(self, name: str, size: int) -> File:
+    def _file(self, name: str, size: int) -> TableFile:
         scheme, _, path = self._path(name).rpartition("://")
         stamp = [size]
         if scheme in ("", "file"):
             with contextlib.suppress(OSError):
                 status = Path(path).stat()
                 stamp += [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
-        return File(name, _hashed([name, stamp]))
+        return TableFile(name, _hashed([name, stamp]))
 
     def rows(self, files: Collection[DataFile]) -> int:
         if all(data.rows for data in files):
@@ -196,8 +198,8 @@ class Lake(ABC):
         """Whether a column has no value."""
         return all(part[name].null_count == len(part) for part in self.parts([name], self.files))
 
-    def seen(self, files: Collection[DataFile]) -> SeenTable:
-        return SeenTable(
+    def seen(self, files: Collection[DataFile]) -> InspectedTable:
+        return InspectedTable(
             self.schema.names,
             lambda: self.rows(files),
             lambda names: self.parts(names, files),
@@ -210,15 +212,15 @@ class Lake(ABC):
         parts = (part.cast(schema) for part in self.parts(schema.names, self.files))
         return pa.concat_tables([schema.empty_table(), *parts])
 
-    def is_same(self, other: Lake | None) -> bool:
+    def is_same(self, other: LakeSnapshot | None) -> bool:
         """Whether another look at the table finds the same files and fields. Other partitions may have changed."""
         return other is not None and (other.files, other._bound()) == (self.files, self._bound())  # noqa: SLF001
 
-    def content(self, hashes: Hashes | None = None) -> MeasuredVersion:
+    def content(self, hashes: FileHashes | None = None) -> MeasuredVersion:
         """The digest of the schema and the files. Files that `hashes` lacks are read, and added to it."""
-        known: Hashes = {} if hashes is None else hashes
+        known: FileHashes = {} if hashes is None else hashes
 
-        def entry(file: File) -> list[str]:
+        def entry(file: TableFile) -> list[str]:
             if file.mark not in known:
                 with self._open(file.name) as opened:
                     known[file.mark] = digest_and_size(opened)
@@ -252,13 +254,13 @@ class Lake(ABC):
     def _marks(self) -> set[str]:
         return {file.mark for data in self.files for file in (data.file, *data.deletes)}
 
-    def noted(self) -> Hashes:
+    def noted(self) -> FileHashes:
         """The hashes that the last write has noted. Anybody can change them: trust them only if a record agrees."""
         with contextlib.suppress(Exception), self._open(self._note_name()) as opened:
-            return msgspec.json.decode(opened.read(), type=Hashes)
+            return msgspec.json.decode(opened.read(), type=FileHashes)
         return {}
 
-    def note(self, hashes: Hashes) -> None:
+    def note(self, hashes: FileHashes) -> None:
         """Keep the hashes for the next write. If that fails, the next write hashes all files."""
         with contextlib.suppress(Exception), self._open(self._note_name(), to_write=True) as opened:
             opened.write(msgspec.json.encode({mark: hashes[mark] for mark in self._marks()}))

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Any, Final
 
-from comity.node.client import NodeError, PermittedOutput, ReadAnswer, ReadForm
+from comity.node.client import NodeError, PermittedOutput, ReadRequest, ReadResponse
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
 from comity.protocol.decision_inputs.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
@@ -35,11 +35,11 @@ from comity.steps.enforcement.obligations import (
 )
 from comity.steps.enforcement.restriction import RestrictedTable
 from comity.steps.lakes.hidden_columns import beyond_permit
-from comity.steps.lakes.partitions import Where, rows_inside
+from comity.steps.lakes.partitions import PartitionSelector, rows_inside
 from comity.steps.lakes.schema_fitting import fitted, misfit
-from comity.steps.lakes.snapshot import DataFile, FileColumn, Hashes, Lake
+from comity.steps.lakes.snapshot import DataFile, FileColumn, FileHashes, LakeSnapshot
 from comity.steps.lifecycle.errors import StepError, WriteRefused, unanswered
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import require_placed, within_permit
 from comity.steps.storage.content_digest import content_digest
@@ -47,7 +47,7 @@ from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, with_older
 from comity.steps.tables.arrow import is_query, is_reader, pa, shows_no_value
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
-from comity.steps.tables.table_inspection import SeenTable, seen_in
+from comity.steps.tables.table_inspection import InspectedTable, seen_in
 
 SNAPSHOTS_MAX: Final = 100
 """Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""
@@ -59,7 +59,7 @@ _MET_BYTES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Mode:
+class WriteMode:
     """The way in which a table is written, as its writer declares it. The check afterwards does not rely on it.
 
     Attributes:
@@ -85,25 +85,25 @@ class LakeOutput:
 
     def __init__(
         self,
-        course: Course,
+        course: StepLifecycle,
         held: OutputUnderPermit,
-        opened: Callable[[], Lake | None],
+        opened: Callable[[], LakeSnapshot | None],
         together: Collection[LakeOutput] = (),
-        where: Where | None = None,
+        where: PartitionSelector | None = None,
     ) -> None:
         self._together, self._where = together, where or {}
         self._course, self._held, self._opened = course, held, opened
-        self._mode: Mode | None = None
-        self._before: Lake | None = None
-        self._replaced: Lake | None = None
+        self._mode: WriteMode | None = None
+        self._before: LakeSnapshot | None = None
+        self._replaced: LakeSnapshot | None = None
         """The snapshot before a write that replaces the schema."""
         self._old = frozenset[DataFile]()
         """The files whose rows are known to meet the permit."""
         self._empty: set[str] = set()
         """The columns in which old rows were seen to have no value, so that they have no class to keep."""
-        self._hashes: Hashes = {}
+        self._hashes: FileHashes = {}
 
-    def require_room(self, mode: Mode) -> None:
+    def require_room(self, mode: WriteMode) -> None:
         """Check that the table can take rows under the permit, and that the rows which stay meet it."""
         if mode == self._mode:
             return
@@ -184,7 +184,7 @@ class LakeOutput:
             self._require_groups_stay(self._before, value, list(self._mode.merge_on))
         return value
 
-    def stored(self, given: ValueSummary, lake: Lake | None = None) -> MeasuredVersion:
+    def stored(self, given: ValueSummary, lake: LakeSnapshot | None = None) -> MeasuredVersion:
         """The content after the write, of this snapshot or the newest. Only the new files are hashed and read."""
         if self._held.place is not None and self._held.must_see:
             require_placed(self._held, given, must_see=False)
@@ -211,7 +211,7 @@ class LakeOutput:
         content = replace(content, media_type=content.media_type + met, older_columns=older)
         return with_older_rows(content, kept=has_old)
 
-    def adopted(self, lake: Lake, measurement: MeasuredVersion) -> MeasuredVersion:
+    def adopted(self, lake: LakeSnapshot, measurement: MeasuredVersion) -> MeasuredVersion:
         """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
         previous, permitted = self._compare_with_record(UNBOUND), self._held.permitted
         met = (
@@ -265,7 +265,7 @@ class LakeOutput:
             old = self._before.table(new.column_names)
             new = pa.concat_tables([old, new.cast(old.schema)])
         held = replace(self._held, permitted=self._about_groups())
-        seen = SeenTable(new.column_names, lambda: len(new), lambda names: [new.select(names)])
+        seen = InspectedTable(new.column_names, lambda: len(new), lambda names: [new.select(names)])
         try:
             within_permit(UNBOUND, seen, held, ValueSummary(names=seen.names, had_data=True))
         except UnwritableError as exc:
@@ -281,7 +281,7 @@ class LakeOutput:
         codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if counts_persons(permitted) else ()))
         return replace(permitted, obligations=[term for term in permitted.obligations if term.code in codes])
 
-    def _require_new_rows(self, lake: Lake, given: ValueSummary, content: MeasuredVersion) -> None:
+    def _require_new_rows(self, lake: LakeSnapshot, given: ValueSummary, content: MeasuredVersion) -> None:
         """If the step has given rows, this partition or one that shares its value must have taken some."""
         if given.is_counted and not given.rows:
             return
@@ -304,7 +304,7 @@ class LakeOutput:
         )
         raise unwritable("output_not_bound", problem, asset=self._held.permitted.asset)
 
-    def _late_count(self, lake: Lake, given: ValueSummary) -> int:
+    def _late_count(self, lake: LakeSnapshot, given: ValueSummary) -> int:
         """The rows of a lazy value. Counting may run its query again, so it comes last."""
         if given.count is None:
             problem = (
@@ -314,7 +314,7 @@ class LakeOutput:
             raise unwritable("output_not_bound", problem, asset=self._held.permitted.asset)
         return given.count()
 
-    def _has_taken_rows(self, lake: Lake | None) -> bool:
+    def _has_taken_rows(self, lake: LakeSnapshot | None) -> bool:
         if lake is None or not lake.files:
             return False
         before = self._before or self._replaced
@@ -325,15 +325,15 @@ class LakeOutput:
         # A merge of rows that the table has already writes no file.
         return bool(self._mode and self._mode.merge_on)
 
-    def _has_branched(self, lake: Lake) -> bool:
+    def _has_branched(self, lake: LakeSnapshot) -> bool:
         before = self._before or self._replaced
         return before is not None and bool(lake.other_snapshots - before.other_snapshots)
 
-    def _has_old_fields(self, lake: Lake) -> bool:
+    def _has_old_fields(self, lake: LakeSnapshot) -> bool:
         """Whether the write has left the columns of old files under the names by which they were checked."""
         return self._before is None or set(self._before.fields) <= set(lake.fields)
 
-    def _require_files(self, lake: Lake, files: Collection[DataFile]) -> None:
+    def _require_files(self, lake: LakeSnapshot, files: Collection[DataFile]) -> None:
         """Check the values that some files keep beside the rows and columns which a reader gets."""
         if not self._held.is_strict:
             return
@@ -353,7 +353,7 @@ class LakeOutput:
                 fact = f"This check includes rows hidden by a deletion vector or a delete file. {exc.problem}"
                 raise self._kept_in_files_error(lake, exc, fact, []) from None
 
-    def _unchecked_columns(self, lake: Lake, data: DataFile) -> Iterator[FileColumn]:
+    def _unchecked_columns(self, lake: LakeSnapshot, data: DataFile) -> Iterator[FileColumn]:
         is_renamed = data in self._old
         for column in lake.columns_in(data.file.name):
             if is_renamed or column.origin != "shown" or pa.types.is_nested(column.type):
@@ -363,7 +363,7 @@ class LakeOutput:
                 yield from (replace(column, shown_as="") for column in lake.columns_in(file.name))
 
     def _kept_in_files_error(
-        self, lake: Lake, error: UnwritableError, fact: str, emptied: Sequence[str]
+        self, lake: LakeSnapshot, error: UnwritableError, fact: str, emptied: Sequence[str]
     ) -> UnwritableError:
         problem = (
             f"The current files of {lake.name} contain data that the permit does not allow"
@@ -376,9 +376,9 @@ class LakeOutput:
     def _checked(
         self,
         measurement: MeasuredVersion,
-        lake: Lake,
+        lake: LakeSnapshot,
         permitted: PermittedOutput | None = None,
-        seen: SeenTable | None = None,
+        seen: InspectedTable | None = None,
     ) -> MeasuredVersion:
         """The content with its permitted columns, after a look at all rows."""
         held = replace(self._held, permitted=permitted or self._held.permitted)
@@ -387,7 +387,7 @@ class LakeOutput:
         )
         return within_permit(measurement, seen or lake.seen(lake.files), held, summary)
 
-    def _require_old_rows(self, lake: Lake, *, is_met: bool) -> None:
+    def _require_old_rows(self, lake: LakeSnapshot, *, is_met: bool) -> None:
         """Old rows must pass the permit's checks, or be a compaction of a version with the same restrictions."""
         try:
             self._checked(UNBOUND, lake)
@@ -396,7 +396,7 @@ class LakeOutput:
             if not (is_met and self._was_compacted(lake)):
                 raise
 
-    def _was_compacted(self, lake: Lake) -> bool:
+    def _was_compacted(self, lake: LakeSnapshot) -> bool:
         """Whether an earlier snapshot is the recorded one, and has the same rows. Rows cannot show every obligation."""
         rows, hashes = lake.rows(lake.files), dict(self._hashes)
         # Earlier snapshots may have expired.
@@ -408,10 +408,10 @@ class LakeOutput:
                     return content_digest(snapshot.table()) == content_digest(lake.table())
         return False
 
-    def _compare_with_record(self, measurement: MeasuredVersion) -> ReadAnswer:
+    def _compare_with_record(self, measurement: MeasuredVersion) -> ReadResponse:
         return compare_with_record(self._course, self._held.permitted, measurement)
 
-    def _require_same_keys(self, previous: ReadAnswer, *, must_know: bool = False) -> None:
+    def _require_same_keys(self, previous: ReadResponse, *, must_know: bool = False) -> None:
         """Refuse pseudonyms under another key than the previous record names.
 
         One set of keys has to contain the other. A record without keys passes, unless `must_know`.
@@ -423,7 +423,7 @@ class LakeOutput:
                 problem = "The existing pseudonyms were created with a different key"
             raise unwritable(KEYS_DIFFER, f"{problem}, so one person could end up with two pseudonyms.")
 
-    def _restrictions_tag(self, lake: Lake) -> str:
+    def _restrictions_tag(self, lake: LakeSnapshot) -> str:
         """The part of a media type that names the restrictions, with the entries of their lists."""
         permitted = self._held.permitted
         allowed = allowed_names(lake.schema.names, permitted, any_case)
@@ -444,7 +444,7 @@ class LakeOutput:
                     hashing.update(hashlib.sha256(part).digest())
         return f"; met={hashing.digest()[:_MET_BYTES].hex()}"
 
-    def _files_met(self, lake: Lake) -> str:
+    def _files_met(self, lake: LakeSnapshot) -> str:
         """As `_restrictions_tag`, for files, which can have columns beyond the schema. Earlier releases wrote none."""
         permitted = self._held.permitted
         terms = [
@@ -460,7 +460,7 @@ class LakeOutput:
         return [term for term in self._held.permitted.obligations if term.code == MIN_GROUP_ROWS]
 
     @shows_no_value
-    def _require_groups_stay(self, lake: Lake, value: Any, keys: list[str]) -> None:
+    def _require_groups_stay(self, lake: LakeSnapshot, value: Any, keys: list[str]) -> None:
         """Check before a merge that it leaves no small group behind: it can move rows to other groups."""
         seen, permitted = seen_in(value), replace(self._held.permitted, obligations=self._group_terms())
         groups = groups_for(seen.names if seen is not None else (), permitted)
@@ -476,17 +476,19 @@ class LakeOutput:
             require_within(result, permitted)
 
 
-def compare_with_record(course: Course, permitted: PermittedOutput, content: MeasuredVersion) -> ReadAnswer:
+def compare_with_record(
+    course: StepLifecycle, permitted: PermittedOutput, content: MeasuredVersion
+) -> ReadResponse:
     """The node's comparison of a content with the newest record of an output."""
     realm = course.answer.apart
-    form = ReadForm("", permitted.asset, content.digest, content.size, permitted.partition, realm=realm)
+    form = ReadRequest("", permitted.asset, content.digest, content.size, permitted.partition, realm=realm)
     try:
         return course.client.read(form)
     except NodeError as exc:
         raise unanswered(WriteRefused, f"Cannot read the record for {permitted.asset}", exc) from exc
 
 
-def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:
+def _require_keys_kept(mode: WriteMode, permitted: PermittedOutput) -> None:
     """Check that the permit leaves alone the columns by which a writer finds old rows."""
     merging = (
         "Overwrite the table on each run, or merge on a column that the permit leaves unchanged."
@@ -521,7 +523,7 @@ def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:
             raise unwritable(NOT_ENFORCEABLE, f"{why} Append or overwrite instead.")
 
 
-def _outside_error(where: Where, rows: int, outcome: str) -> UnwritableError:
+def _outside_error(where: PartitionSelector, rows: int, outcome: str) -> UnwritableError:
     problem = (
         f"Found {pluralize(rows, 'row')} outside this run's partitions, based on the values of"
         f" {', '.join(map(repr, where))}. {outcome}"
@@ -529,7 +531,7 @@ def _outside_error(where: Where, rows: int, outcome: str) -> UnwritableError:
     return unwritable("staged_rows_of_another_partition", problem, rows=rows)
 
 
-def _restrictions_tag_in(previous: ReadAnswer) -> str:
+def _restrictions_tag_in(previous: ReadResponse) -> str:
     return "".join(re.findall(r"; met=\w+", previous.media_type))
 
 

@@ -13,12 +13,12 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from comity.node.client import (
+    CodedReason,
     NodeError,
     NotFoundError,
-    OutputForm,
+    OutputSpec,
     PermittedOutput,
-    StepAnswer,
-    TermForm,
+    StepResponse,
 )
 from comity.node.client.column_schemas import (
     ANY_INPUT,
@@ -31,23 +31,23 @@ from comity.protocol.decision_inputs.column_classes import column_key, keys_of
 from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, column_spelled
 from comity.steps.enforcement.column_names import allowed_names, any_case, named, replaced_names
 from comity.steps.lifecycle.errors import StepRefused, unanswered
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.enforcement.copy_matching import InputColumn, LoadedColumns, Match
+    from comity.steps.enforcement.copy_matching import CopyMatch, InputColumn, LoadedColumns
 
 
-class Comparison:
+class ColumnCopyDetector:
     """The classed columns of a permitted step's inputs, and their values."""
 
-    def __init__(self, client: PatientClient, answer: StepAnswer, *, are_inputs_recorded: bool) -> None:
+    def __init__(self, client: RetryingClient, answer: StepResponse, *, are_inputs_recorded: bool) -> None:
         self._client, self._are_inputs_recorded = client, are_inputs_recorded
         self._loaded: LoadedColumns | None = None
         self._noted_parts: set[tuple[str, object]] = set()
         self.refresh(answer)
 
-    def refresh(self, answer: StepAnswer) -> None:
+    def refresh(self, answer: StepResponse) -> None:
         """Take the classes from the intent of an answer. Raises: StepError: the node does not give them."""
         self.copies = answer.column_copies
         try:
@@ -95,7 +95,7 @@ class Comparison:
         """Whether an output has to be compared, because it could get a class from a loaded column."""
         return bool(self._classed_sources(asset))
 
-    def new_copies(self, output: PermittedOutput, form: OutputForm, table: object) -> list[ColumnCopy]:
+    def new_copies(self, output: PermittedOutput, form: OutputSpec, table: object) -> list[ColumnCopy]:
         """The copies that need a second decision: permitted columns with classed values that the voters did not judge.
 
         It warns of each copy, of columns that may be copies, and of copies that a coalition's edition does not count.
@@ -122,7 +122,7 @@ class Comparison:
                 )
         return copies
 
-    def _find_copies(self, output: PermittedOutput, form: OutputForm, table: object) -> list[ColumnCopy]:
+    def _find_copies(self, output: PermittedOutput, form: OutputSpec, table: object) -> list[ColumnCopy]:
         """The copies of loaded columns that give a permitted column a class or mask which the voters did not judge.
 
         Known copies, doubtful matches and columns listed as plain do not count. Matches with the same names merge.
@@ -172,7 +172,9 @@ class Comparison:
                 copies[copy.column, copy.source] = replace(copy, classes=classes, is_whole=is_whole)
         return [copies[names] for names in sorted(copies)]
 
-    def _copy_or_warn(self, asset: str, match: Match, classes: Sequence[ComparedClass]) -> ColumnCopy | None:
+    def _copy_or_warn(
+        self, asset: str, match: CopyMatch, classes: Sequence[ComparedClass]
+    ) -> ColumnCopy | None:
         """The copy that a match stands for, with the classes that need a decision.
 
         Returns None, and at most warns, in three cases: the policy lists the column as plain, the match may be chance,
@@ -281,8 +283,8 @@ def require_unmixed(
             raise unwritable("column_copied", text, column=copy.column, source=copy.source)
 
 
-def copy_causes(copies: Iterable[ColumnCopy]) -> list[TermForm]:
+def copy_causes(copies: Iterable[ColumnCopy]) -> list[CodedReason]:
     return [
-        TermForm("column_copied", {"column": copy.column, "source": copy.source}, message=copy.in_words())
+        CodedReason("column_copied", {"column": copy.column, "source": copy.source}, message=copy.in_words())
         for copy in copies
     ]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from comity.steps.engines.table import Query
-from comity.steps.lifecycle.output import KeptOutput
+from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from comity.steps.engines.publishing import PublishResult
 
 
-class EngineOutput(KeptOutput):
+class EngineOutput(InPlaceOutputWriter):
     """A table in an engine. `value` is a query or a frame of Spark, unless the step has written the table itself."""
 
     _published: PublishResult | None = None

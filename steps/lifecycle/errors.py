@@ -8,12 +8,12 @@ from collections.abc import Generator, Mapping, Sequence
 from typing import Final
 
 from comity.node.client import (
-    FormInvalidError,
+    CodedReason,
+    InvalidRequestError,
     NodeError,
     NotFoundError,
     NotPermittedError,
-    StepAnswer,
-    TermForm,
+    StepResponse,
 )
 from comity.node.client.problems import format_clause
 from comity.protocol.errors import ComityError, ConfigError
@@ -22,7 +22,7 @@ from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import UnwritableError
 
-DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
+DENIED: Final = (NotPermittedError, InvalidRequestError, NotFoundError)
 """Errors by which the node denies a request. After any other error it may have acted on it."""
 APPENDED: Final = (
     "The rows may already have been written, and a retry would append them again. Check the table before"
@@ -51,8 +51,8 @@ class StepError(ComityError):
     def __init__(
         self,
         message: str,
-        causes: Sequence[TermForm] = (),
-        answer: StepAnswer | None = None,
+        causes: Sequence[CodedReason] = (),
+        answer: StepResponse | None = None,
         *,
         is_local: bool = True,
         details: Mapping[str, str] | None = None,
@@ -100,7 +100,7 @@ class StepError(ComityError):
         return [cause.code for cause in self.causes]
 
     @property
-    def needs(self) -> list[TermForm]:
+    def needs(self) -> list[CodedReason]:
         """The requirements that would unblock a deferred step, such as an approval."""
         return list(self.answer.needs) if self.answer is not None else []
 
@@ -153,7 +153,7 @@ class NodeUnavailable(StepError):
     """The node didn't respond. This doesn't mean that the step was refused, so a retry may succeed."""
 
 
-def _declared_retry(cause: TermForm) -> bool | None:
+def _declared_retry(cause: CodedReason) -> bool | None:
     from comity.node.client.retries import declared_retry
 
     if cause.rule:
@@ -174,19 +174,19 @@ def _is_outage(error: BaseException | None) -> bool:
 
 def missing(message: str, asset: str) -> InputMissing:
     """The error for an input whose file is missing."""
-    return InputMissing(message, [TermForm("file_missing", {"asset": asset})], is_local=False)
+    return InputMissing(message, [CodedReason("file_missing", {"asset": asset})], is_local=False)
 
 
 def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """The error for a file, a database or a setting of a store that cannot be used."""
-    text, causes = f"{what}: {error}", [TermForm("file_unusable", message=str(error))]
+    text, causes = f"{what}: {error}", [CodedReason("file_unusable", message=str(error))]
     details = {"outcome": "unavailable"} if _is_outage(error) else {}
     # Local errors are reported to the node, which must not get an engine's error text.
     return kind(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)
 
 
 @contextlib.contextmanager
-def refusing(kind: type[StepRefused], what: str, answer: StepAnswer | None) -> Generator[None]:
+def refusing(kind: type[StepRefused], what: str, answer: StepResponse | None) -> Generator[None]:
     """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
     what = assets_as_written(what)
     try:
@@ -198,12 +198,12 @@ def refusing(kind: type[StepRefused], what: str, answer: StepAnswer | None) -> G
 
 
 def unanswered(
-    kind: type[StepRefused], what: str, error: NodeError, answer: StepAnswer | None = None
+    kind: type[StepRefused], what: str, error: NodeError, answer: StepResponse | None = None
 ) -> StepError:
     """The error for a request to the node: of `kind` if the node denied it, otherwise `NodeUnavailable`."""
     if not isinstance(error, DENIED):
         return unavailable(what, error)
-    causes = [TermForm(error.code, message=format_clause(error.message))]
+    causes = [CodedReason(error.code, message=format_clause(error.message))]
     if answer is not None and answer.outcome == "refuse" and answer.causes:
         causes += answer.causes
         what += f" ({'; '.join(cause.in_words() for cause in answer.causes)})"
@@ -213,7 +213,7 @@ def unanswered(
 def unavailable(what: str, error: ComityError) -> NodeUnavailable:
     """The error of a step whose node could not be asked; `what` says what that prevents."""
     node_error = error if isinstance(error, NodeError) else None
-    cause = TermForm(node_error.code if node_error is not None else "config_wrong", message=str(error))
+    cause = CodedReason(node_error.code if node_error is not None else "config_wrong", message=str(error))
     details = {"hint": node_error.hint if node_error is not None else ""}
     return NodeUnavailable(
         f"{what}: {error}", [cause], is_local=False, details=details, node_error=node_error

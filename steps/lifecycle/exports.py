@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from comity.node.client import NodeClient, NodeError, PermittedOutput, StepAnswer, StepForm, TermForm
+from comity.node.client import CodedReason, NodeClient, NodeError, PermittedOutput, StepRequest, StepResponse
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.export_detection import suggest_export
 from comity.node.client.export_schemas import ExportTerms, ReturnedColumns
@@ -25,14 +25,14 @@ from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, parts_of, pattern_spelled
 from comity.steps.enforcement.export_checks import may_be_value, name_of, require_list
 from comity.steps.enforcement.obligations import NAMED_MAX
-from comity.steps.engines.exports import NoteColumns
+from comity.steps.engines.exports import ColumnReporter
 from comity.steps.engines.table import Query
 from comity.steps.node_access.node_location import project_policies
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.evidence.direct_writes import OwnWrite
+    from comity.steps.evidence.direct_writes import DirectWrite
 
 _UNSEEN: Final = ExportTerms("open", is_unseen=True)
 _UPLOADS: Final = ("upload", "put")
@@ -40,7 +40,7 @@ _UPLOADS: Final = ("upload", "put")
 
 
 @dataclass(frozen=True, slots=True)
-class _LocalLines:
+class _LocalPolicySettings:
     """The lines of an entry that are never published."""
 
     harmless: list[str]
@@ -50,9 +50,9 @@ class _LocalLines:
 class StepExports:
     """The exports among the outputs of one step. `project` is the folder of its code, if that is known."""
 
-    def __init__(self, client: PatientClient, form: StepForm, project: Path | None) -> None:
+    def __init__(self, client: RetryingClient, form: StepRequest, project: Path | None) -> None:
         self._client, self._form, self._project = client, form, project
-        self._lines: dict[str, _LocalLines] = {}
+        self._lines: dict[str, _LocalPolicySettings] = {}
         self._own_writes: dict[str, list[str]] = {}
         self._notes: dict[str, ReturnedColumns] = {}
         self._unseen: set[str] = set()
@@ -83,10 +83,10 @@ class StepExports:
     def is_closed(self) -> bool:
         return any(policy.get("closed") for policy in self._policies)
 
-    def _lines_of(self, asset: str) -> _LocalLines:
+    def _lines_of(self, asset: str) -> _LocalPolicySettings:
         if asset not in self._lines:
             entries = [_entry_in(policy, asset) for policy in self._policies]
-            self._lines[asset] = _LocalLines(
+            self._lines[asset] = _LocalPolicySettings(
                 [value for table in (*self._policies, *entries) for value in _texts_in(table, "harmless")],
                 [call for entry in entries for call in _texts_in(entry, "own_writes")],
             )
@@ -94,7 +94,7 @@ class StepExports:
 
     # Steps that ship data themselves
 
-    def warn_of_own_writes(self, output: PermittedOutput, scan: Callable[[], Sequence[OwnWrite]]) -> None:
+    def warn_of_own_writes(self, output: PermittedOutput, scan: Callable[[], Sequence[DirectWrite]]) -> None:
         """Warn of the calls by which an export's code writes or uploads data, unless its entry accepts them."""
         if output.export is None or output.asset in self._own_writes:
             return
@@ -111,7 +111,7 @@ class StepExports:
     def warn_if_sent(
         self,
         output: PermittedOutput,
-        scan: Callable[[], Sequence[OwnWrite]],
+        scan: Callable[[], Sequence[DirectWrite]],
         manager: str = "",
         *,
         is_unread: bool = False,
@@ -163,7 +163,7 @@ class StepExports:
         calls = ", ".join(map(quote, dict.fromkeys((*accepted, *(call for call, _ in others)))))
         return ", ".join(places[:NAMED_MAX]), f"own_writes = [{calls}]"
 
-    def require_sendable(self, output: PermittedOutput, answer: StepAnswer, what: str) -> None:
+    def require_sendable(self, output: PermittedOutput, answer: StepResponse, what: str) -> None:
         """Check that an export with a list may have a result that Comity cannot see, as `what` describes it.
 
         Raises:
@@ -195,13 +195,13 @@ class StepExports:
         )
         raise unwritable("export_unseen", text, asset=output.asset)
 
-    def send_unseen(self, output: PermittedOutput, answer: StepAnswer, what: str) -> None:
+    def send_unseen(self, output: PermittedOutput, answer: StepResponse, what: str) -> None:
         """As `require_sendable`. From now on nothing is taken out of the output, and its record has no columns."""
         self.require_sendable(output, answer, what)
         self._unseen.add(output.asset)
         self.note(ReturnedColumns(output.asset, [], is_unseen=True))
 
-    def _other_inputs(self, answer: StepAnswer) -> list[str]:
+    def _other_inputs(self, answer: StepResponse) -> list[str]:
         """The inputs that are no closed exports. A form names an own asset without its member."""
         member = AssetName.of_id(answer.outputs[0].asset).member
         names = {entry.asset for entry in self._form.inputs}
@@ -236,7 +236,7 @@ class StepExports:
                 " policy entries manually."
             )
 
-    def note_stop(self, causes: Iterable[TermForm]) -> None:
+    def note_stop(self, causes: Iterable[CodedReason]) -> None:
         """Note the kept columns for which the step has stopped, so that the review asks about them."""
         for cause in (cause for cause in causes if cause.code == "personal_kept"):
             if returned := self._notes.get(str(cause.parameters.get("asset"))):
@@ -244,13 +244,13 @@ class StepExports:
                 self.note(replace(returned, personal=personal))
 
 
-def _place_of(write: OwnWrite) -> tuple[str, str]:
+def _place_of(write: DirectWrite) -> tuple[str, str]:
     line = f":{write.line}" if write.line else ""
     return write.call, f"{write.call} in {Path(write.path).name}{line}"
 
 
 def note_table(
-    output: PermittedOutput, value: object, describe: Callable[[object], object], note: NoteColumns
+    output: PermittedOutput, value: object, describe: Callable[[object], object], note: ColumnReporter
 ) -> object:
     """Note the columns of a result, with the shapes that the node lacks. An engine notes those of a query.
 
@@ -278,9 +278,9 @@ def note_table(
 
 def _names_in(table: object) -> list[str]:
     """The columns of a table, of one that a store has shown, or of several."""
-    from comity.steps.tables.table_inspection import SeenTable, columns_in
+    from comity.steps.tables.table_inspection import InspectedTable, columns_in
 
-    if isinstance(table, SeenTable):
+    if isinstance(table, InspectedTable):
         return list(table.names)
     names = columns_in(table)
     if names is None and isinstance(table, Mapping):
@@ -289,7 +289,7 @@ def _names_in(table: object) -> list[str]:
     return names or []
 
 
-def in_audit_mode(answer: StepAnswer, name: str) -> PermittedOutput | None:
+def in_audit_mode(answer: StepResponse, name: str) -> PermittedOutput | None:
     """An output in audit mode that is an export or seems to be, as if all of it were permitted; None for others."""
     for asset in answer.exports:
         if AssetName.of_id(asset).path == asset_spelled(name):
@@ -298,7 +298,7 @@ def in_audit_mode(answer: StepAnswer, name: str) -> PermittedOutput | None:
 
 
 def observe(
-    client: NodeClient, form: StepForm, answer: StepAnswer, name: str, table: Callable[[], object]
+    client: NodeClient, form: StepRequest, answer: StepResponse, name: str, table: Callable[[], object]
 ) -> None:
     """Tell the node which columns of an output in audit mode look personal, and note those of an export.
 
@@ -311,21 +311,21 @@ def observe(
 
         described = table()
         if columns := contact_columns(described):
-            PatientClient(client, 0.0).contact_columns(ContactColumns(asset_spelled(name), columns))
+            RetryingClient(client, 0.0).contact_columns(ContactColumns(asset_spelled(name), columns))
         output = in_audit_mode(answer, name)
         if output is not None and (names := _names_in(described)):
             shapes = [] if is_relation(described) else shapes_in(described)
             send_audit_note(client, form, ReturnedColumns(output.asset, names, shapes))
 
 
-def send_audit_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> None:
+def send_audit_note(client: NodeClient, form: StepRequest, returned: ReturnedColumns) -> None:
     """Call `send_note` and log the node's warnings. Outside audit mode, they arrive with the record instead."""
-    step_client = client if isinstance(client, PatientClient) else PatientClient(client, 0.0)
+    step_client = client if isinstance(client, RetryingClient) else RetryingClient(client, 0.0)
     for text in send_note(client, form, returned):
         step_client.warn(text)
 
 
-def send_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> list[str]:
+def send_note(client: NodeClient, form: StepRequest, returned: ReturnedColumns) -> list[str]:
     """Report an export's columns and their sources to the node, and return its warnings. Failures are ignored."""
     name = AssetName.of_id(returned.asset).path
     outputs = (output for output in form.outputs if asset_spelled(output.asset) in (name, returned.asset))
@@ -342,7 +342,7 @@ def send_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> 
         sources={note.name: note.sources for note in output.column_notes if note.sources} | returned.sources,
     )
     with contextlib.suppress(NodeError):
-        return PatientClient(client, 0.0).returned_columns(note).warnings
+        return RetryingClient(client, 0.0).returned_columns(note).warnings
     return []
 
 

@@ -17,29 +17,29 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
-from comity.node.client import NodeError, TermForm, share_client
+from comity.node.client import CodedReason, NodeError, share_client
 from comity.node.client.share_schemas import (
     NOT_SHARED,
     TRANSFER_BROKEN,
     VERSION_REPLACED,
     WRITER_OFFLINE,
+    FetchRangeRequest,
     PartnerFile,
-    RangeForm,
 )
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
 from comity.protocol.limits import FILE_RANGE_BYTES, KEYS_MAX
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.lifecycle.errors import ReadRefused, unanswered
 from comity.steps.lifecycle.keys import PAUSE_S, RENEWALS_MAX
-from comity.steps.storage.disk.large_files import ReadFile, under_salt
+from comity.steps.storage.disk.large_files import InMemoryFile, under_salt
 from comity.steps.storage.disk.sealed_files import sealed_in
 from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.interfaces import FileError, FileMissingError, StoredVersion, words_of
-from comity.steps.tables.formats import MEDIA_TYPES, Format, as_sentence, unwritable
+from comity.steps.tables.formats import MEDIA_TYPES, FileFormat, as_sentence, unwritable
 
 if TYPE_CHECKING:
-    from comity.node.client import StepAnswer
-    from comity.steps.node_access.retrying_client import PatientClient
+    from comity.node.client import StepResponse
+    from comity.steps.node_access.retrying_client import RetryingClient
 
 RANGES_AT_ONCE: Final = 3
 """Requests of one file that are open together, so that the link is busy during a round trip."""
@@ -57,14 +57,14 @@ T = TypeVar("T")
 class FetchingStep(Protocol):
     """The part of a `Course` that a fetch needs."""
 
-    client: PatientClient
-    answer: StepAnswer
+    client: RetryingClient
+    answer: StepResponse
     wait_max_s: float
 
     @property
     def has_permit(self) -> bool: ...
 
-    def renew(self) -> StepAnswer: ...
+    def renew(self) -> StepResponse: ...
 
 
 @dataclass
@@ -97,7 +97,7 @@ class SharedInput:
                 f"{self.name} is fetched from the partner's node, which requires a permit. Read it in a step"
                 " that writes an asset and is not in audit mode."
             )
-            raise ReadRefused(text, [TermForm("fetch_needs_permit", message=text)], course.answer)
+            raise ReadRefused(text, [CodedReason("fetch_needs_permit", message=text)], course.answer)
         files = self._patiently(
             lambda: share_client.partner_files(course.client, course.answer.intent, self.name)
         )
@@ -151,7 +151,7 @@ class SharedInput:
             self._whole(file, *self._ahead.pop(partition)),
             f"{words} (fetched from {self._writer})",
         )
-        form: Format = "csv" if file.media_type == MEDIA_TYPES["csv"] else "parquet"
+        form: FileFormat = "csv" if file.media_type == MEDIA_TYPES["csv"] else "parquet"
         sealed = sealed_in(Path(where), data.getvalue()) if file.sealed else None
         if sealed is not None:
             return replace(FormattedFile(sealed, form).as_version(where, b""), fetched=True)
@@ -160,7 +160,7 @@ class SharedInput:
             end = data.seek(max(0, data.tell() - CONTENT_SALT_BYTES))
             salt = data.read()
             data.truncate(end)
-        plain = ReadFile(Path(where), data.getvalue(), hashlib.sha256(data.getvalue()).hexdigest())
+        plain = InMemoryFile(Path(where), data.getvalue(), hashlib.sha256(data.getvalue()).hexdigest())
         version = FormattedFile(under_salt(plain, salt), form).as_version(where, b"")
         return replace(version, sidecar=b"", fetched=True)
 
@@ -192,7 +192,7 @@ class SharedInput:
 
     def _range(self, versions: list[str], offset: int) -> tuple[tuple[int, ...], memoryview]:
         form, data = share_client.fetch(
-            self.course.client, RangeForm(self.course.answer.intent, versions, offset)
+            self.course.client, FetchRangeRequest(self.course.answer.intent, versions, offset)
         )
         return form.sizes, data
 
@@ -236,7 +236,7 @@ class SharedInput:
 
     def _passing(self, code: str, text: str) -> ReadRefused:
         """An error against which a retry may help, as against a store that is down."""
-        cause = TermForm(code, {"member": self._writer}, message=text)
+        cause = CodedReason(code, {"member": self._writer}, message=text)
         return ReadRefused(text, [cause], self.course.answer, details={"outcome": "unavailable"})
 
     def _note_progress(self, count: int) -> None:

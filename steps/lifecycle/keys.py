@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final
 
-from comity.node.client import NodeError, StepAnswer, TermForm
-from comity.node.client.key_transport import Keys, KeysForm, Recipient, Unwrapper
+from comity.node.client import CodedReason, NodeError, StepResponse
+from comity.node.client.key_transport import KeysByHeader, KeysRequest, KeyUnwrapper, Recipient
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import recipient_statement
 from comity.steps.lifecycle.errors import ReadRefused, StepDeferred, StepRefused, unanswered
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 
 PAUSE_S: Final = 1.0
 """Pause between two requests for keys. A node asks for one intent at most once a second."""
@@ -29,39 +29,39 @@ class Keyring:
         renew: waits for the new decision on an intent whose permit has lapsed.
     """
 
-    client: PatientClient
+    client: RetryingClient
     wait_max_s: float
-    renew: Callable[[], StepAnswer]
-    keys: Keys = field(default_factory=Keys, repr=False)
+    renew: Callable[[], StepResponse]
+    keys: KeysByHeader = field(default_factory=KeysByHeader, repr=False)
 
     @cached_property
-    def _unwrapper(self) -> Unwrapper:
+    def _unwrapper(self) -> KeyUnwrapper:
         try:
-            return Unwrapper()
+            return KeyUnwrapper()
         except ConfigError as exc:
-            raise StepRefused(str(exc), [TermForm("sealing_unready", message=str(exc))]) from exc
+            raise StepRefused(str(exc), [CodedReason("sealing_unready", message=str(exc))]) from exc
 
     def recipient(self) -> Recipient:
         """The key for which the node wraps keys. Raises: StepRefused: `cryptography` is too old."""
         key = self._unwrapper.public
         return Recipient(key, self.client.vouched(recipient_statement(key)))
 
-    def unwrap(self, wrapped: bytes) -> Keys:
+    def unwrap(self, wrapped: bytes) -> KeysByHeader:
         """Raises: StepRefused: the keys cannot be unwrapped."""
         try:
             return self._unwrapper.unwrap(wrapped)
         except ConfigError as exc:
-            raise StepRefused(str(exc), [TermForm("key_refused", message=str(exc))]) from exc
+            raise StepRefused(str(exc), [CodedReason("key_refused", message=str(exc))]) from exc
 
     def fetch(
         self,
         assets: Sequence[str] = (),
         *,
-        under: StepAnswer | None = None,
+        under: StepResponse | None = None,
         to_check: str = "",
         own: bool = False,
         same_bytes_in: str | None = None,
-    ) -> Keys:
+    ) -> KeysByHeader:
         """Ask the node for keys, and add them to `keys`. Returns the keys of this request.
 
         `under` is the decision that permits the read; its permit is renewed if it lapses during the wait for a writer.
@@ -72,7 +72,7 @@ class Keyring:
         """
         client, what = self.client, f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
         intent, permit = (under.intent, under.permit) if under is not None else ("", "")
-        form = KeysForm(self.recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
+        form = KeysRequest(self.recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
         deadline, renewals, reported_writers = client.clock() + self.wait_max_s, 0, ""
         while True:
             try:
@@ -93,7 +93,7 @@ class Keyring:
                     f"{what}: only {writers} can provide it, and there was no response within"
                     f" {self.wait_max_s:g} s."
                 )
-                raise StepDeferred(text, [TermForm("writer_offline", {"member": writers}, message=text)])
+                raise StepDeferred(text, [CodedReason("writer_offline", {"member": writers}, message=text)])
             if writers != reported_writers:
                 client.warn(
                     f"Waiting up to {left_s:.0f} s for {writers} to provide the keys for the step's sealed"

@@ -7,15 +7,15 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, final
 
 from comity.node.client import PermittedOutput
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.storage.interfaces import MeasuredVersion, Slot
+from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
 
 
-class Output(ABC):
+class OutputWriter(ABC):
     """Some partitions of one asset, on their way from a step's result to their records.
 
     A step calls `hand_over`, `check` and `record`, in this order. They raise `UnwritableError` for data beyond the
@@ -26,7 +26,7 @@ class Output(ABC):
         versions: from `hand_over` on, a version for each slot. It says what became of the slot, also after an error.
     """
 
-    def __init__(self, course: Course, slots: Iterable[Slot], value: object = None) -> None:
+    def __init__(self, course: StepLifecycle, slots: Iterable[AssetPartition], value: object = None) -> None:
         self.course, self.slots, self.value = course, list(slots), value
         self.versions: list[NewVersion] = []
 
@@ -71,7 +71,7 @@ class Output(ABC):
         return self.versions
 
 
-class KeptOutput(Output):
+class InPlaceOutputWriter(OutputWriter):
     """An output in a store that cannot stage. If it gets no record, the data stay, and no governed step accepts them.
 
     Attributes:

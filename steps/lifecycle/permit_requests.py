@@ -8,12 +8,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from comity.node.client import NodeClient, NodeError, RefusalForm, StepAnswer, StepForm, TermForm
+from comity.node.client import CodedReason, NodeClient, NodeError, RefusalRequest, StepRequest, StepResponse
 from comity.node.client.problems import format_clause
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import InputMissing, StepDeferred, StepError, StepRefused, unanswered
 from comity.steps.node_access.node_location import project_policies
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 
 PERMITTED: Final = ("execute", "restrict")
 UNDECIDED: Final = ("defer", "held")
@@ -41,12 +41,12 @@ def require_wait(wait_max_s: float) -> None:
 
 
 def decided(
-    client: PatientClient,
-    form: StepForm,
+    client: RetryingClient,
+    form: StepRequest,
     wait_max_s: float,
-    tell: Callable[[StepAnswer, str, float], None],
+    tell: Callable[[StepResponse, str, float], None],
     code: Path | None = None,
-) -> StepAnswer:
+) -> StepResponse:
     """Submit an intent, wait at most `wait_max_s`, and return the last answer, even if it refuses or is undecided.
 
     Waiting cannot help if the step needs a higher trust tier or, in a coalition of one, fresh evidence.
@@ -86,11 +86,11 @@ def decided(
     return answer
 
 
-def decided_anew(client: PatientClient, form: StepForm, wait_max_s: float) -> StepAnswer:
+def decided_anew(client: RetryingClient, form: StepRequest, wait_max_s: float) -> StepResponse:
     """A permit for a step whose inputs have newer versions than its last one names. Raises: StepError: it gets none."""
     began = client.clock()
 
-    def tell(_: StepAnswer, needs: str, left_s: float) -> None:
+    def tell(_: StepResponse, needs: str, left_s: float) -> None:
         client.warn(f"Step {form.step} is waiting up to {left_s:.0f} s for {needs}.")
 
     try:
@@ -104,7 +104,7 @@ def decided_anew(client: PatientClient, form: StepForm, wait_max_s: float) -> St
     return answer
 
 
-def _may_change(answer: StepAnswer) -> bool:
+def _may_change(answer: StepResponse) -> bool:
     if answer.outcome == "held":
         return True
     if answer.outcome != "defer":
@@ -115,7 +115,7 @@ def _may_change(answer: StepAnswer) -> bool:
     return all(need.code not in lasting_needs for need in answer.needs)
 
 
-def waits_for(answer: StepAnswer) -> str:
+def waits_for(answer: StepResponse) -> str:
     """The needs of an undecided step, in words."""
     if answer.outcome == "held":
         silent = sorted(member for member, vote in answer.votes.items() if vote == "silent")
@@ -125,7 +125,7 @@ def waits_for(answer: StepAnswer) -> str:
     return listed(answer.waits_for) if answer.waits_for else "the members' votes"
 
 
-def listed(terms: Sequence[TermForm]) -> str:
+def listed(terms: Sequence[CodedReason]) -> str:
     """Causes or needs in words, joined into one sentence."""
     return "; ".join(term.in_words().removesuffix(".") for term in terms) or "no reason given"
 
@@ -134,11 +134,13 @@ def not_asked(step: str, error: NodeError) -> StepError:
     """The error of a step whose intent the node has not taken."""
     what = f"Cannot request a permit for step {step}"
     if error.code == "input_without_lineage":
-        return InputMissing(f"{what}: {error}", [TermForm(error.code, message=format_clause(error.message))])
+        return InputMissing(
+            f"{what}: {error}", [CodedReason(error.code, message=format_clause(error.message))]
+        )
     return unanswered(StepRefused, what, error)
 
 
-def not_permitted(step: str, answer: StepAnswer, waited_s: float, advice: str) -> StepError:
+def not_permitted(step: str, answer: StepResponse, waited_s: float, advice: str) -> StepError:
     """The error of a step that was refused, or is still deferred. `advice` says how to run a deferred step again."""
     intent = answer.intent[:INTENT_SHOWN]
     if answer.outcome == "refuse":
@@ -155,7 +157,7 @@ def not_permitted(step: str, answer: StepAnswer, waited_s: float, advice: str) -
     return StepDeferred(text, answer.causes, answer, is_local=False)
 
 
-def say_refused(client: NodeClient, form: RefusalForm) -> Sequence[str]:
+def say_refused(client: NodeClient, form: RefusalRequest) -> Sequence[str]:
     """Tell the node what this process has refused or could not finish, for `comity why`.
 
     Returns a sentence for each of the form's inputs from which something was withheld.

@@ -7,16 +7,16 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeAlias, TypeVar
 
-from comity.node.client import NodeClient, NodeError, ReadAnswer, ReadForm, StepAnswer, TermForm
+from comity.node.client import CodedReason, NodeClient, NodeError, ReadRequest, ReadResponse, StepResponse
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sealing import Heading
+from comity.protocol.exchange.sealing import SealedFileHeader
 from comity.steps.lifecycle.errors import ReadRefused, unanswered, unavailable
-from comity.steps.storage.input_asset import InputAsset, NotAdmittedError, admitted
+from comity.steps.storage.input_asset import InputAsset, InputRejectedError, admitted
 from comity.steps.storage.interfaces import NO_KEY, StoredVersion, words_of
 from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
 
 C = TypeVar("C")
-KeyOf: TypeAlias = Callable[[Heading], bytes | None]
+KeyLookup: TypeAlias = Callable[[SealedFileHeader], bytes | None]
 """Gives the key of a sealed file; None if the reader gets none."""
 
 
@@ -24,7 +24,7 @@ def verified(
     client: Callable[[], NodeClient],
     asset: InputAsset[C],
     partition: str,
-    answer: StepAnswer | None = None,
+    answer: StepResponse | None = None,
     *,
     to_check: bool = False,
 ) -> StoredVersion[C]:
@@ -41,8 +41,8 @@ def verified(
         FileError: there is no version, or there are several.
     """
 
-    def ask(version: StoredVersion[C]) -> ReadAnswer:
-        form = ReadForm(
+    def ask(version: StoredVersion[C]) -> ReadResponse:
+        form = ReadRequest(
             intent=answer.intent if answer is not None else "",
             asset=asset.name,
             digest=version.digest,
@@ -63,14 +63,14 @@ def verified(
 
     try:
         return admitted(asset, partition, ask, kept_in(answer) if answer is not None else IN_PLACE)
-    except NotAdmittedError as exc:
+    except InputRejectedError as exc:
         details = {"input": asset.name, "digest": exc.digest}
         if partition:
             details["partition"] = partition
         raise ReadRefused(str(exc), exc.causes, answer, details=details) from exc
 
 
-def opened(version: StoredVersion[C], key_of: KeyOf | None = None) -> StoredVersion[C]:
+def opened(version: StoredVersion[C], key_of: KeyLookup | None = None) -> StoredVersion[C]:
     """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
 
     Raises:
@@ -87,5 +87,5 @@ def opened(version: StoredVersion[C], key_of: KeyOf | None = None) -> StoredVers
             " of the step's permitted outputs reads it."
         )
         text = f"{version.where} {NO_KEY if key_of is None else why}"
-        raise ReadRefused(text, [TermForm("input_sealed", {"asset": heading.asset}, message=text)])
+        raise ReadRefused(text, [CodedReason("input_sealed", {"asset": heading.asset}, message=text)])
     return replace(version, content=open_with(key), sealed=None)

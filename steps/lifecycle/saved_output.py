@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 from comity.protocol.errors import ComityError
 from comity.steps.lifecycle.errors import APPENDED
-from comity.steps.lifecycle.output import KeptOutput
+from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion, with_older_rows
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import Subjects
-    from comity.steps.lifecycle.sharing import SentTable
-    from comity.steps.lifecycle.step_lifecycle import Course
+    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.steps.lifecycle.sharing import UploadedTable
+    from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 
 
 @contextmanager
-def noting_append(course: Course) -> Generator[None]:
+def noting_append(course: StepLifecycle) -> Generator[None]:
     """Note on an error that the step has appended rows, so that nobody retries it."""
     try:
         yield
@@ -33,7 +33,7 @@ def noting_append(course: Course) -> Generator[None]:
         raise
 
 
-class SavedOutput(KeptOutput):
+class SavedOutput(InPlaceOutputWriter):
     """The step has the project save `value` between `hand_over` and `check`. The store may add it to older rows.
 
     Attributes:
@@ -45,9 +45,9 @@ class SavedOutput(KeptOutput):
 
     held: OutputUnderPermit
     given: ValueSummary | None = None
-    subjects: Mapping[str, Subjects] = {}
+    subjects: Mapping[str, SubjectSet] = {}
     appends = False
-    _sent: Mapping[str, SentTable] = {}
+    _sent: Mapping[str, UploadedTable] = {}
 
     @abstractmethod
     def content(self, held: OutputUnderPermit) -> MeasuredVersion:
@@ -69,13 +69,13 @@ class SavedOutput(KeptOutput):
 
         restricted = self.given.restricted if self.given is not None else None
         withheld = restricted.columns_withheld if restricted is not None else ()
-        self._sent = sent = dict[str, sharing.SentTable]()
+        self._sent = sent = dict[str, sharing.UploadedTable]()
         try:
             for version in shared:
                 value = table_of(version.slot.partition)
                 if value is not None and (table := sharing.send_table(version.output, value, withheld)):
                     sent[version.slot.partition] = table
-        except sharing.NotTakenError:
+        except sharing.UploadRejectedError:
             raise
         except UnwritableError as exc:
             self.course.client.warn(f"{shared[0].slot.name} will not be available to partners: {exc}")

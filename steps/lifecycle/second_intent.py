@@ -6,15 +6,15 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
-from comity.node.client import InputForm, NodeError, PermittedOutput, StepAnswer, StepForm
+from comity.node.client import InputSpec, NodeError, PermittedOutput, StepRequest, StepResponse
 from comity.node.client.column_schemas import ColumnCopy
 from comity.protocol.decision_inputs.value_obligations import CLASS_KEYS, VALUE_OBLIGATIONS, columns_of
-from comity.protocol.serialization.name_escaping import AssetSlot, asset_spelled
+from comity.protocol.serialization.name_escaping import AssetPartitionKey, asset_spelled
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.column_copies import copy_causes
 from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.lifecycle.starts import slot_of
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.samples_and_previews import kept_in
 
 _ADVICE: Final = (
@@ -24,12 +24,12 @@ _ADVICE: Final = (
 
 
 def second_form(
-    form: StepForm,
-    answer: StepAnswer,
-    unrecorded: Collection[AssetSlot],
-    recorded: Collection[AssetSlot],
+    form: StepRequest,
+    answer: StepResponse,
+    unrecorded: Collection[AssetPartitionKey],
+    recorded: Collection[AssetPartitionKey],
     copies: list[ColumnCopy],
-) -> StepForm:
+) -> StepRequest:
     """The second intent's request: it names the copies, and only the outputs that have no record yet.
 
     If such an output reads an output that the step has recorded already, that version becomes an input. Both
@@ -39,7 +39,7 @@ def second_form(
     outputs = [output for output in form.outputs if (asset_spelled(output.asset), output.partition) in slots]
     parents = {asset_spelled(name) for output in outputs for name in output.reads or ()}
     recorded_slots = (slot.without_member() for slot in sorted(recorded))
-    inputs = [InputForm(name, partition) for name, partition in recorded_slots if name in parents]
+    inputs = [InputSpec(name, partition) for name, partition in recorded_slots if name in parents]
     if inputs:
         # An output without `reads` reads all inputs, and must not get the added inputs too.
         first_inputs = sorted({input_form.asset for input_form in form.inputs})
@@ -51,12 +51,12 @@ def second_form(
 
 
 def asked_again(
-    client: PatientClient,
-    form: StepForm,
-    first: StepAnswer,
-    unrecorded: Mapping[AssetSlot, PermittedOutput],
+    client: RetryingClient,
+    form: StepRequest,
+    first: StepResponse,
+    unrecorded: Mapping[AssetPartitionKey, PermittedOutput],
     wait_max_s: float,
-) -> StepAnswer:
+) -> StepResponse:
     """Get a second permit for the `unrecorded` outputs, after the step has found undeclared copies of classed columns.
 
     The work began under the first permit. So the second must keep its outputs, folder (`kept_in`) and execution mode
@@ -68,7 +68,7 @@ def asked_again(
     causes, asked_at = copy_causes(form.column_copies), client.clock()
     step = f"{form.step} (in which {permit_requests.listed(causes)})"
 
-    def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
+    def tell(answer: StepResponse, needs: str, left_s: float) -> None:
         client.warn(
             f"Step {step} is waiting up to {left_s:.0f} s for {needs} (intent"
             f" {answer.intent[: permit_requests.INTENT_SHOWN]})."

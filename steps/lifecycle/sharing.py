@@ -12,18 +12,18 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
 
-from comity.node.client import NodeError, TermForm
+from comity.node.client import CodedReason, NodeError
 from comity.node.client.share_client import send_part
 from comity.protocol.limits import FILE_RANGE_BYTES
-from comity.steps.lifecycle.starts import BegunOutput
+from comity.steps.lifecycle.starts import StartedOutput
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
 
 if TYPE_CHECKING:
-    from comity.steps.storage.disk.large_files import WriteContent
+    from comity.steps.storage.disk.large_files import ContentWriter
 
 
-class SentTable(NamedTuple):
+class UploadedTable(NamedTuple):
     digest: str
     size: int
     rows: int
@@ -33,12 +33,12 @@ class SentTable(NamedTuple):
         return stored.rows == self.rows if stored.columns else not may_have_older_rows
 
 
-class _PartSender:
+class _ChunkedUploader:
     """A file that is written to the node. The last part waits for the digest."""
 
     closed = False
 
-    def __init__(self, output: BegunOutput, *, hashes: bool) -> None:
+    def __init__(self, output: StartedOutput, *, hashes: bool) -> None:
         self._output, self._waiting, self._sent = output, bytearray(), 0
         self._hash, self._hashes = hashlib.sha256(), hashes
         self._is_kept = True
@@ -78,7 +78,7 @@ class _PartSender:
 
 
 def send_file(
-    output: BegunOutput, write: WriteContent, stored: MeasuredVersion | None = None
+    output: StartedOutput, write: ContentWriter, stored: MeasuredVersion | None = None
 ) -> tuple[str, int]:
     """Send a file. Returns the digest and the size that the record has to name; empty if it names none.
 
@@ -88,17 +88,17 @@ def send_file(
     Raises:
         UnwritableError: the node does not take the file, or no Parquet file can hold the table.
     """
-    sender = _PartSender(output, hashes=stored is None)
+    sender = _ChunkedUploader(output, hashes=stored is None)
     try:
         write(cast("BinaryIO", sender))
         sent = sender.finish(stored)
     except NodeError as exc:
         message = f"The asset is shared, but the node did not accept its file: {exc}"
-        raise NotTakenError(TermForm(exc.code, message=message)) from exc
+        raise UploadRejectedError(CodedReason(exc.code, message=message)) from exc
     return sent if sent is not None and stored is None else ("", 0)
 
 
-class NotTakenError(UnwritableError):
+class UploadRejectedError(UnwritableError):
     """The node has not taken the file of a shared output."""
 
 
@@ -106,7 +106,7 @@ def is_file(stored: MeasuredVersion) -> bool:
     return not stored.bound_by and stored.media_type in MEDIA_TYPES.values()
 
 
-def send_table(output: BegunOutput, value: Any, withheld: Sequence[str]) -> SentTable | None:
+def send_table(output: StartedOutput, value: Any, withheld: Sequence[str]) -> UploadedTable | None:
     """Send the permitted table that a project's store gets, without the empty columns that stand for withheld ones.
 
     Raises:
@@ -118,7 +118,7 @@ def send_table(output: BegunOutput, value: Any, withheld: Sequence[str]) -> Sent
     from comity.steps.enforcement.restriction import without_unsearched_values
     from comity.steps.tables.arrow import arrow_table
     from comity.steps.tables.data_frames import is_lazy
-    from comity.steps.tables.frame_layout import Layout, read_layout, with_layout
+    from comity.steps.tables.frame_layout import FrameLayout, read_layout, with_layout
     from comity.steps.tables.parquet_batches import write_table
 
     table = arrow_table(value)
@@ -127,11 +127,11 @@ def send_table(output: BegunOutput, value: Any, withheld: Sequence[str]) -> Sent
     require_permitted_labels(table, layout, output.permitted)
     if layout and not layout.labels and layout.index != layout.unnamed:
         # Partners' code expects a named index from a project's own store as columns.
-        table = with_layout(table, Layout())
+        table = with_layout(table, FrameLayout())
     if withholds(output.permitted) or is_searched(output.permitted):
         table = without_unsearched_values(table)
     if is_lazy(value) or (layout and layout.unnamed):
         # A query has run again and may have returned other rows. The store's check does not read an unnamed index.
         require_within(result_in(table), output.permitted)
     digest, size = send_file(output, partial(write_table, table))
-    return SentTable(digest, size, table.num_rows) if digest else None
+    return UploadedTable(digest, size, table.num_rows) if digest else None

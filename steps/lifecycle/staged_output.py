@@ -13,18 +13,18 @@ from comity.node.client import NodeError, PermittedOutput
 from comity.protocol.serialization.name_escaping import AssetName, asset_spelled
 from comity.steps.lifecycle import versions
 from comity.steps.lifecycle.errors import WriteRefused, unanswered
-from comity.steps.lifecycle.output import Output
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.output import OutputWriter
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
 from comity.steps.storage.input_asset import finish_recorded
-from comity.steps.storage.interfaces import Slot, portions
+from comity.steps.storage.interfaces import AssetPartition, portions
 from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in, sample_of
 from comity.steps.storage.store import Store
 from comity.steps.tables.formats import UnwritableError
 
 
-class StagedOutput(Output):
+class StagedOutput(OutputWriter):
     """A table for each slot, or the store's description of one that the work has written itself.
 
     Many partitions are staged some at a time: `record` goes on with the next. Call `close` at the end.
@@ -41,10 +41,10 @@ class StagedOutput(Output):
 
     def __init__(
         self,
-        course: Course,
+        course: StepLifecycle,
         store: Store,
-        tables: Mapping[Slot, object],
-        declared: Callable[[Slot], DeclaredColumns] = lambda _: NOTHING,
+        tables: Mapping[AssetPartition, object],
+        declared: Callable[[AssetPartition], DeclaredColumns] = lambda _: NOTHING,
     ) -> None:
         super().__init__(course, tables, dict(tables))
         self._store, self._declared, self._folder = store, declared, kept_in(course.answer)
@@ -58,7 +58,7 @@ class StagedOutput(Output):
 
     def apply(self) -> None:
         _finish_earlier_writes(self.course, self._store, self.slots)
-        tables = cast("dict[Slot, object]", self.value)
+        tables = cast("dict[AssetPartition, object]", self.value)
         prepared = (self.prepare(version, tables.pop(version.slot)) for version in self.versions)
         self._portions = iter(portions(prepared, lambda version: version.prepared))
         self._stage_next()
@@ -132,7 +132,7 @@ class StagedOutput(Output):
         write = self._storage.shared_file(version.staged, version.prepared)
         try:
             shared = sharing.send_file(version.output, write, stored if sharing.is_file(stored) else None)
-        except sharing.NotTakenError as exc:
+        except sharing.UploadRejectedError as exc:
             version.problem = exc
         except UnwritableError as exc:
             self.course.client.warn(f"Partners will not be able to fetch {version.slot.words()}: {exc}")
@@ -170,7 +170,7 @@ class StagedOutput(Output):
         versions.release(self._storage, self._staged)
 
 
-def _finish_earlier_writes(course: Course, store: Store, slots: Sequence[Slot]) -> None:
+def _finish_earlier_writes(course: StepLifecycle, store: Store, slots: Sequence[AssetPartition]) -> None:
     """Promote staged versions whose writer ended after the node had recorded them."""
     folder = kept_in(course.answer)
     for slot in store.storage(folder).unsettled(slots):

@@ -12,32 +12,32 @@ from typing import Any, Final
 
 from comity.node.client import (
     STARTED_TOGETHER_MAX,
-    ActuationForm,
-    DiscardForm,
+    CodedReason,
+    DiscardRequest,
+    MaterializationRequest,
     NodeClient,
     NodeError,
     NotPermittedError,
     PermittedOutput,
-    StartAnswer,
-    StartForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
+    StartRequest,
+    StartResponse,
+    StepRequest,
+    StepResponse,
 )
-from comity.node.client.key_transport import Keys
+from comity.node.client.key_transport import KeysByHeader
 from comity.node.client.permit_values import PermitValues, key_id
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, source_of
 from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
 from comity.protocol.decision_inputs.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
 from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.limits import COLUMNS_MAX
-from comity.protocol.serialization.name_escaping import AssetSlot
+from comity.protocol.serialization.name_escaping import AssetPartitionKey
 from comity.steps.enforcement.export_checks import may_be_value
 from comity.steps.enforcement.obligations import RestrictedTable, is_unseen
 from comity.steps.lifecycle.errors import DENIED, StepError, StepRefused, unanswered
 from comity.steps.lifecycle.keys import Keyring
 from comity.steps.lifecycle.permit_requests import PERMITTED, WAIT_SLICE_S
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.storage.samples_and_previews import kept_in
 
@@ -48,16 +48,16 @@ _DECISION_CHANGED: Final = "not_permitted"
 
 
 def begin_work(
-    client: PatientClient,
-    form: StepForm,
-    answer: StepAnswer,
+    client: RetryingClient,
+    form: StepRequest,
+    answer: StepResponse,
     outputs: Sequence[PermittedOutput],
     *,
     reads: bool,
     goes_on: bool = False,
     copied_from: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
-) -> tuple[StepAnswer, dict[AssetSlot, BegunOutput]]:
+) -> tuple[StepResponse, dict[AssetPartitionKey, StartedOutput]]:
     """Have the node record the start of outputs. Returns the newest answer, and the outputs by slot.
 
     If the permit has lapsed, the step asks again, but not twice in a row. The new permit must allow the outputs
@@ -72,7 +72,7 @@ def begin_work(
     Raises:
         StepError: the work may not begin, or the node gives no answer.
     """
-    begun: dict[AssetSlot, BegunOutput] = {}
+    begun: dict[AssetPartitionKey, StartedOutput] = {}
     values: PermitValues | None = None
     intent_of_values = ""
     ordered = _grouped_by_asset(outputs)
@@ -82,7 +82,9 @@ def begin_work(
         upcoming = ordered[position : position + STARTED_TOGETHER_MAX + 1]
         batch = [output for output in upcoming if output.asset == first.asset]
         also = [output.partition for output in batch[1:]]
-        start = StartForm(answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also)
+        start = StartRequest(
+            answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also
+        )
         keyring = _keyring_for(first.asset, answer, sealing)
         recipient = keyring.recipient() if keyring else None
         start = replace(start, copies=first.asset in copied_from, recipient=recipient)
@@ -102,14 +104,14 @@ def begin_work(
                     f"The permit for step {form.step} expired, and the new decision is different. Run the"
                     " step again."
                 )
-                raise StepRefused(text, [TermForm(exc.code)], answer, node_error=exc) from exc
+                raise StepRefused(text, [CodedReason(exc.code)], answer, node_error=exc) from exc
             if answer.intent != before.intent:
                 position = 0
             continue
         for output, started in zip(batch, (start_answer, *start_answer.also), strict=False):
             sealed = keyring.unwrap(started.key) if keyring and started.key else {}
             permitted = replace(output, values=values)
-            begun[slot_of(output)] = BegunOutput(client, answer, permitted, started, sealed=sealed)
+            begun[slot_of(output)] = StartedOutput(client, answer, permitted, started, sealed=sealed)
             position += 1
         is_just_renewed = False
     if values is not None:
@@ -117,8 +119,8 @@ def begin_work(
     return answer, begun
 
 
-def slot_of(output: PermittedOutput) -> AssetSlot:
-    return AssetSlot(output.asset, output.partition)
+def slot_of(output: PermittedOutput) -> AssetPartitionKey:
+    return AssetPartitionKey(output.asset, output.partition)
 
 
 def _grouped_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]:
@@ -129,7 +131,7 @@ def _grouped_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutpu
 
 
 def _keyring_for(
-    asset: str, answer: StepAnswer, sealing: tuple[Collection[str], Keyring] | None
+    asset: str, answer: StepResponse, sealing: tuple[Collection[str], Keyring] | None
 ) -> Keyring | None:
     if asset not in answer.sealed or sealing is None:
         return None
@@ -137,7 +139,7 @@ def _keyring_for(
     return keyring if asset in sealable else None
 
 
-def _start_error(client: PatientClient, answer: StepAnswer, asset: str, error: NodeError) -> StepError:
+def _start_error(client: RetryingClient, answer: StepResponse, asset: str, error: NodeError) -> StepError:
     """The error for a failed start. A changed decision is fetched first, so that the error names its causes."""
     if error.code == _DECISION_CHANGED:
         with contextlib.suppress(NodeError):
@@ -146,7 +148,7 @@ def _start_error(client: PatientClient, answer: StepAnswer, asset: str, error: N
 
 
 def _fetch_keys_and_lists(
-    client: PatientClient, form: StepForm, answer: StepAnswer, outputs: Sequence[PermittedOutput]
+    client: RetryingClient, form: StepRequest, answer: StepResponse, outputs: Sequence[PermittedOutput]
 ) -> PermitValues | None:
     """The pseudonym keys and lists that the outputs need; None if they need none.
 
@@ -175,7 +177,7 @@ def _fetch_keys_and_lists(
     return values if is_needed else None
 
 
-def _submit_again(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
+def _submit_again(client: RetryingClient, form: StepRequest, before: StepResponse) -> StepResponse:
     try:
         return client.submit_step(form)
     except NodeError as exc:
@@ -184,7 +186,7 @@ def _submit_again(client: PatientClient, form: StepForm, before: StepAnswer) -> 
         ) from exc
 
 
-def renewed(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
+def renewed(client: RetryingClient, form: StepRequest, before: StepResponse) -> StepResponse:
     """The new decision on an intent whose permit has lapsed before its keys were given. The node is asking for it.
 
     Raises:
@@ -200,13 +202,13 @@ def renewed(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAn
         text = (
             f"The permit for step {form.step} expired, and the new decision is different. Run the step again."
         )
-        raise StepRefused(text, [TermForm("permit_expired")], answer)
+        raise StepRefused(text, [CodedReason("permit_expired")], answer)
     values = next((output.values for output in before.outputs), None)
     return replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])
 
 
 def _permits_same_work(
-    old: StepAnswer, new: StepAnswer, outputs: Sequence[PermittedOutput], *, reads: bool
+    old: StepResponse, new: StepResponse, outputs: Sequence[PermittedOutput], *, reads: bool
 ) -> bool:
     """Whether a new decision permits `outputs` unchanged, in the same place. `reads`: inputs were read under `old`."""
     if reads and new.intent != old.intent:
@@ -220,16 +222,16 @@ def _permits_same_work(
 
 
 @dataclass(frozen=True, slots=True)
-class BegunOutput:
+class StartedOutput:
     """An output whose work has begun, under the decision of `answer`. The node records what became of it."""
 
     client: NodeClient
-    answer: StepAnswer
+    answer: StepResponse
     permitted: PermittedOutput
-    start: StartAnswer
+    start: StartResponse
     keys: Sequence[str] | None = None
     """The `pseudonym_keys` of its record, if they are not the keys of its obligations."""
-    sealed: Keys = field(default_factory=Keys, repr=False)
+    sealed: KeysByHeader = field(default_factory=KeysByHeader, repr=False)
     """The heading and the key under which it is written; empty if it is not sealed."""
     partitioning: Partitioning | None = None
 
@@ -251,10 +253,10 @@ class BegunOutput:
 
     def actuation(
         self, measured: MeasuredVersion, duration_ms: int, restricted: RestrictedTable | None = None
-    ) -> ActuationForm:
+    ) -> MaterializationRequest:
         """The request to record a version that can be promoted, with the part that Comity took out of it."""
         fields = self._shared_fields(measured)
-        return ActuationForm(
+        return MaterializationRequest(
             **fields,
             duration_ms=duration_ms,
             withheld=list(restricted.withheld if restricted is not None else ()),
@@ -278,9 +280,9 @@ class BegunOutput:
         }
         return sorted(key_id(key).hex() for name, key in keys.items() if name in used)
 
-    def discard(self, measured: MeasuredVersion, cause: TermForm, *, passed: bool = False) -> str:
+    def discard(self, measured: MeasuredVersion, cause: CodedReason, *, passed: bool = False) -> str:
         """Have the node record that a version is discarded, and why. Returns the record's id, or raises `NodeError`."""
-        form = DiscardForm(**self._shared_fields(measured), causes=[cause], passed=passed)
+        form = DiscardRequest(**self._shared_fields(measured), causes=[cause], passed=passed)
         return self.client.discard(form).actuation
 
     def _shared_fields(self, measured: MeasuredVersion) -> dict[str, Any]:

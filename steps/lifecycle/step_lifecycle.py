@@ -11,36 +11,36 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from comity.node.client import (
+    CodedReason,
     InputRead,
     NodeError,
     PermittedOutput,
-    ReadForm,
-    RefusalForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
+    ReadRequest,
+    RefusalRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.client.column_schemas import SUPERSEDED, ColumnCopy
-from comity.node.client.step_schemas import FailureForm
+from comity.node.client.step_schemas import FailureRequest
 from comity.protocol.exchange.partitioning import Partitioning
-from comity.protocol.exchange.sealing import Heading
-from comity.protocol.serialization.name_escaping import AssetName, AssetSlot, asset_spelled
-from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
+from comity.protocol.exchange.sealing import SealedFileHeader
+from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, asset_spelled
+from comity.steps.evidence.loaded_files import LoadedFileMonitor, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.lifecycle import versions
-from comity.steps.lifecycle.column_copies import Comparison, require_unmixed
+from comity.steps.lifecycle.column_copies import ColumnCopyDetector, require_unmixed
 from comity.steps.lifecycle.errors import ReadRefused, StepRefused, WriteRefused, unanswered
 from comity.steps.lifecycle.exports import StepExports, note_table
 from comity.steps.lifecycle.keys import Keyring
 from comity.steps.lifecycle.permit_requests import PERMITTED, decided_anew, say_refused
 from comity.steps.lifecycle.reading import opened, verified
 from comity.steps.lifecycle.second_intent import asked_again, second_form
-from comity.steps.lifecycle.starts import BegunOutput, begin_work, renewed, slot_of
+from comity.steps.lifecycle.starts import StartedOutput, begin_work, renewed, slot_of
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.node_access.preview_selection import PREVIEW, preview_of
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, Slot, StoredVersion, words_of
+from comity.steps.storage.interfaces import UNBOUND, AssetPartition, MeasuredVersion, StoredVersion, words_of
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.storage.store import Store
 from comity.steps.tables.formats import UnwritableError, as_sentence
@@ -56,7 +56,7 @@ C = TypeVar("C")
 
 
 @dataclass(slots=True)
-class Course:
+class StepLifecycle:
     """The course of one step, from the node's answer on. The package's docstring has the order of its methods.
 
     Attributes:
@@ -66,11 +66,11 @@ class Course:
         partner_reads: the assets of partners in `reads`. They are named with their member, own assets without it.
     """
 
-    client: PatientClient
-    form: StepForm
-    answer: StepAnswer
+    client: RetryingClient
+    form: StepRequest
+    answer: StepResponse
     code: CodeMeasurement | None = None
-    reads: dict[AssetSlot, str] = field(default_factory=dict[AssetSlot, str])
+    reads: dict[AssetPartitionKey, str] = field(default_factory=dict[AssetPartitionKey, str])
     partner_reads: set[str] = field(default_factory=set[str])
     partitionings: dict[str, Partitioning | None] = field(default_factory=dict[str, Partitioning | None])
     """The partitioning of each shared output, by asset id, if the orchestrator knows it."""
@@ -84,23 +84,25 @@ class Course:
     """The outputs that the step has given to `compare` before it hands them over."""
     has_appended: bool = False
     """Whether a store that keeps its older rows has got rows of this step. A retry would add them again."""
-    done: set[AssetSlot] = field(default_factory=set[AssetSlot])
+    done: set[AssetPartitionKey] = field(default_factory=set[AssetPartitionKey])
     """The outputs that are recorded, by whole id and partition."""
     project: Path | None = None
     """The folder of the step's code, if `code` does not give it."""
     _exports: StepExports | None = field(default=None, repr=False)
-    _comparison: Comparison | None = field(default=None, repr=False)
-    _own_key: tuple[str, tuple[Heading, bytes]] | None = field(default=None, repr=False)
+    _comparison: ColumnCopyDetector | None = field(default=None, repr=False)
+    _own_key: tuple[str, tuple[SealedFileHeader, bytes]] | None = field(default=None, repr=False)
     _keyring: Keyring | None = None
     _shared: dict[str, SharedInput] = field(default_factory=dict[str, "SharedInput"], repr=False)
     _told_unshared: set[str] = field(default_factory=set[str])
     _keys_asked: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The inputs whose keys were asked for, each with the intent."""
-    _begun: dict[AssetSlot, BegunOutput] = field(default_factory=dict[AssetSlot, BegunOutput])
+    _begun: dict[AssetPartitionKey, StartedOutput] = field(
+        default_factory=dict[AssetPartitionKey, StartedOutput]
+    )
     _begun_at: float | None = None
     """When the work began, by the monotonic clock."""
-    _loaded: LoadedFiles | None = None
-    _output_index: tuple[StepAnswer | None, dict[AssetSlot, PermittedOutput]] = (None, {})
+    _loaded: LoadedFileMonitor | None = None
+    _output_index: tuple[StepResponse | None, dict[AssetPartitionKey, PermittedOutput]] = (None, {})
     """An answer, and its outputs by asset and partition."""
 
     # The decision
@@ -122,7 +124,7 @@ class Course:
             outputs = {slot_of(output).without_member(): output for output in self.answer.outputs}
             outputs |= {slot_of(output): output for output in self.answer.outputs}
             self._output_index = self.answer, outputs
-        output = outputs.get(AssetSlot(asset_spelled(asset), partition))
+        output = outputs.get(AssetPartitionKey(asset_spelled(asset), partition))
         return self.exports.adapted(output) if output is not None else None
 
     @property
@@ -137,13 +139,13 @@ class Course:
         if output is None:
             raise StepRefused(
                 f"The permit for step {self.name} does not include {words_of(asset, partition)}.",
-                [TermForm("output_not_listed", {"asset": asset, "partition": partition})],
+                [CodedReason("output_not_listed", {"asset": asset, "partition": partition})],
                 self.answer,
             )
         if output.mode not in PERMITTED:
             raise StepRefused(
                 f"The permit for step {self.name} excludes {words_of(output.asset, partition)}.",
-                [*self.answer.causes, TermForm("output_excluded", {"asset": output.asset})],
+                [*self.answer.causes, CodedReason("output_excluded", {"asset": output.asset})],
                 self.answer,
             )
         return output
@@ -165,7 +167,7 @@ class Course:
                 " production data."
             )
             raise StepRefused(
-                text, [TermForm("preview_not_apart", {"realm": preview}, message=text)], self.answer
+                text, [CodedReason("preview_not_apart", {"realm": preview}, message=text)], self.answer
             )
         return []
 
@@ -201,7 +203,7 @@ class Course:
                 self.keyring.fetch([asset.name], to_check=version.actuation, same_bytes_in=partition)
             version = opened(version, self.keyring.keys.get)
         version = opened(version, self.key_of if self.has_permit else None)
-        self.reads[AssetSlot(asset.name, partition)] = version.actuation
+        self.reads[AssetPartitionKey(asset.name, partition)] = version.actuation
         if asset.partners:
             self.partner_reads.add(asset.name)
         return version
@@ -241,7 +243,7 @@ class Course:
         Raises:
             StepError: the node gives no answer.
         """
-        form = ReadForm(self.answer.intent, asset, UNBOUND.digest, 0, partition, realm=self.answer.apart)
+        form = ReadRequest(self.answer.intent, asset, UNBOUND.digest, 0, partition, realm=self.answer.apart)
         try:
             return self.client.read(replace(form, to_check=self._only_checks)).media_type
         except NodeError as exc:
@@ -259,7 +261,7 @@ class Course:
         self._keyring = self._keyring or Keyring(self.client, self.wait_max_s, self.renew)
         return self._keyring
 
-    def renew(self) -> StepAnswer:
+    def renew(self) -> StepResponse:
         """Wait for the new decision on an intent whose permit has lapsed. Raises as `starts.renewed`."""
         self.answer = renewed(self.client, self.form, self.answer)
         return self.answer
@@ -273,7 +275,7 @@ class Course:
         """Whether an own output has to be written sealed."""
         return asset_spelled(asset) in (AssetName.of_id(name).path for name in self.answer.sealed)
 
-    def key_of(self, heading: Heading) -> bytes | None:
+    def key_of(self, heading: SealedFileHeader) -> bytes | None:
         """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
         if heading not in self.keyring.keys:
             self._fetch_keys(heading.asset)
@@ -281,7 +283,7 @@ class Course:
             self.keyring.fetch([heading.asset], under=self.answer, same_bytes_in=heading.partition)
         return self.keyring.keys.get(heading)
 
-    def own_key(self) -> tuple[Heading, bytes]:
+    def own_key(self) -> tuple[SealedFileHeader, bytes]:
         """The heading and the key for values that pass between the processes of this step."""
         if self._own_key is None or self._own_key[0] != self.answer.intent:
             (heading_and_key,) = self.keyring.fetch(under=self.answer, own=True).items()
@@ -339,14 +341,14 @@ class Course:
             sealing=(self.sealable, self.keyring),
         )
         self._begun_at = time.monotonic()
-        self._loaded = LoadedFiles() if self.code is not None else None
+        self._loaded = LoadedFileMonitor() if self.code is not None else None
 
-    def begun(self, output: PermittedOutput) -> BegunOutput:
+    def begun(self, output: PermittedOutput) -> StartedOutput:
         """An output whose start was recorded before the work. Any other output raises `StepRefused`."""
         begun = self._begun.get(slot_of(output))
         if begun is None:
             text = f"The step never started materializing {words_of(output.asset, output.partition)}."
-            cause = TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})
+            cause = CodedReason("output_not_listed", {"asset": output.asset, "partition": output.partition})
             raise StepRefused(text, [cause], self.answer)
         return replace(
             begun,
@@ -365,10 +367,10 @@ class Course:
 
     # Copies of classed columns
 
-    def comparison(self) -> Comparison:
+    def comparison(self) -> ColumnCopyDetector:
         if self._comparison is None:
             are_recorded = all(map(self.verifies, {input_form.asset for input_form in self.form.inputs}))
-            self._comparison = Comparison(self.client, self.answer, are_inputs_recorded=are_recorded)
+            self._comparison = ColumnCopyDetector(self.client, self.answer, are_inputs_recorded=are_recorded)
         return self._comparison
 
     def note_loaded(self, asset: str, value: object, part: object = None) -> None:
@@ -435,7 +437,7 @@ class Course:
 
     # New versions
 
-    def require_place(self, store: Store, slots: Sequence[Slot]) -> None:
+    def require_place(self, store: Store, slots: Sequence[AssetPartition]) -> None:
         """Check before the work that permitted outputs could be written to a store.
 
         Raises:
@@ -447,7 +449,7 @@ class Course:
         self.copied_from.update(output.asset for output in permitted if store.makes_copies)
         self.sealable.update(output.asset for output in permitted if store.seals)
 
-    def record_kept(self, contents: Mapping[Slot, MeasuredVersion]) -> list[NewVersion]:
+    def record_kept(self, contents: Mapping[AssetPartition, MeasuredVersion]) -> list[NewVersion]:
         """As `record_in_place`, for data that no step has made. The caller has checked them against the permit."""
         new = [
             NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)
@@ -467,7 +469,7 @@ class Course:
         """
         changed = self._code_to_check(self.code).changed_source() if self.code is not None else None
         if changed:
-            cause = TermForm("context_drifted", message=f"{changed} changed while the step was running")
+            cause = CodedReason("context_drifted", message=f"{changed} changed while the step was running")
             text = (
                 f"The output of step {self.name} was stored but not recorded, because {cause.message}. Run"
                 " the step again."
@@ -490,17 +492,17 @@ class Course:
 
     # For an orchestrator that has checks of its own
 
-    def require_promotable(self, slot: Slot) -> None:
+    def require_promotable(self, slot: AssetPartition) -> None:
         """Called before a version is recorded. Raises `UnwritableError` to have it discarded."""
 
     def recorded(self, version: NewVersion) -> None:
         """Called when a version is recorded and in its place."""
-        self.done.add(AssetSlot(version.permitted.asset, version.slot.partition))
+        self.done.add(AssetPartitionKey(version.permitted.asset, version.slot.partition))
         if version.not_shared and version.slot.name not in self._told_unshared:
             from comity.steps.storage.exchange.partner_copies import CopyOutcome, tell_not_copied
 
             self._told_unshared.add(version.slot.name)
-            form = RefusalForm(self.form.run, self.name, [version.slot.name], "")
+            form = RefusalRequest(self.form.run, self.name, [version.slot.name], "")
             self.client.warn(tell_not_copied(self.client, form, [CopyOutcome(refused=version.not_shared)])[0])
 
     # A failure
@@ -510,14 +512,14 @@ class Course:
         if self.answer.permit:
             # An earlier release of the node does not know this request.
             with contextlib.suppress(NodeError):
-                failure = FailureForm(self.answer.intent, self.form.run, list(codes))
-                PatientClient(self.client, 0.0).failed(failure)
+                failure = FailureRequest(self.answer.intent, self.form.run, list(codes))
+                RetryingClient(self.client, 0.0).failed(failure)
 
     def say_stopped(self, message: str, codes: list[str]) -> None:
         """Tell the node why this process has stopped a permitted step, for `comity why`."""
         assets = sorted({output.asset for output in self.form.outputs})
-        refusal = RefusalForm(self.form.run, self.form.step, assets, message, codes)
-        say_refused(PatientClient(self.client, 0.0), refusal)
+        refusal = RefusalRequest(self.form.run, self.form.step, assets, message, codes)
+        say_refused(RetryingClient(self.client, 0.0), refusal)
 
     def explain(
         self, error: BaseException, step: str, withheld: Callable[[str, str, str], list[str]] | None = None
@@ -535,17 +537,17 @@ class Course:
             InputRead(actuation, withheld(asset, partition, actuation) if withheld is not None else [])
             for (asset, partition), actuation in list(self.reads.items())[:INPUTS_MAX]
         ]
-        form = RefusalForm(
+        form = RefusalRequest(
             run=self.form.run,
             step=step,
             assets=sorted({output.asset for output in self.form.outputs}),
             message=f"Step {step} failed with {type(error).__name__} after reading restricted data",
-            codes=[TermForm("input_restricted").code],
+            codes=[CodedReason("input_restricted").code],
             inputs=reads,
         )
         if not reads:
             return
-        for sentence in say_refused(PatientClient(self.client, 0.0), form):
+        for sentence in say_refused(RetryingClient(self.client, 0.0), form):
             error.add_note(f"Comity: Input {sentence}")
 
     def worked_ms(self) -> int:

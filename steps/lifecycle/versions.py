@@ -12,18 +12,18 @@ import msgspec
 
 from comity.node.client import (
     STARTED_TOGETHER_MAX,
-    ActuationForm,
+    CodedReason,
+    MaterializationRequest,
     NodeError,
     NodeNotRunningError,
     PermittedOutput,
-    TermForm,
 )
 from comity.node.client.problems import format_clause
 from comity.steps.lifecycle.errors import DENIED, StepError, WriteRefused, unanswered
-from comity.steps.lifecycle.starts import BegunOutput
+from comity.steps.lifecycle.starts import StartedOutput
 from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
 from comity.steps.storage.input_asset import decoded_sidecar
-from comity.steps.storage.interfaces import FileError, MeasuredVersion, Slot, Storage
+from comity.steps.storage.interfaces import AssetPartition, FileError, MeasuredVersion, Storage
 from comity.steps.storage.samples_and_previews import is_kept_apart, kept_in
 from comity.steps.tables.formats import UnwritableError, as_sentence
 
@@ -54,8 +54,8 @@ class NewVersion:
         not_shared: why partners cannot fetch it, or a version that was recorded with it.
     """
 
-    slot: Slot
-    output: BegunOutput
+    slot: AssetPartition
+    output: StartedOutput
     prepared: Any = None
     restricted: RestrictedTable | None = None
     declared: DeclaredColumns = NOTHING
@@ -66,7 +66,7 @@ class NewVersion:
     actuation: str = ""
     sidecar: bytes = b""
     copied: CopyOutcome | None = None
-    not_shared: Sequence[TermForm] = ()
+    not_shared: Sequence[CodedReason] = ()
 
     @property
     def permitted(self) -> PermittedOutput:
@@ -148,7 +148,7 @@ def _send_subject_index(version: NewVersion) -> None:
             version.measured = version.output.indexed(version.measured)
         except NodeError as exc:
             message = f"The node did not accept the subject index: {exc}"
-            version.problem = UnwritableError(TermForm("subjects_not_indexed", message=message))
+            version.problem = UnwritableError(CodedReason("subjects_not_indexed", message=message))
 
 
 def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], worked_ms: int) -> int:
@@ -163,7 +163,7 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], wo
         raise _discard_for_problem(storage, first)
     if output.answer.way == "dry_run":
         try:
-            first.actuation = output.discard(first.measured, TermForm("dry_run"), passed=True)
+            first.actuation = output.discard(first.measured, CodedReason("dry_run"), passed=True)
         except NodeError as exc:
             raise unanswered(
                 WriteRefused, f"Cannot record the dry run of {asset}", exc, output.answer
@@ -187,7 +187,7 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], wo
     return len(answers)
 
 
-def _actuation_forms(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[ActuationForm]:
+def _actuation_forms(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[MaterializationRequest]:
     for version in versions:
         if version.problem is not None or version.measured is None:
             return
@@ -230,7 +230,7 @@ def _handle_failed_request(
         for version in asked:
             version.became = "not_recorded"
         with contextlib.suppress(NodeError):
-            output.discard(measured, TermForm(error.code, message=format_clause(error.message)))
+            output.discard(measured, CodedReason(error.code, message=format_clause(error.message)))
     elif isinstance(error, NodeNotRunningError):
         for version in asked[1:]:
             version.became = "not_recorded"
@@ -271,9 +271,9 @@ def _promote(
         raise failures[0]
 
 
-def fitting_together(forms: Iterable[ActuationForm]) -> list[ActuationForm]:
+def fitting_together(forms: Iterable[MaterializationRequest]) -> list[MaterializationRequest]:
     """The first forms that fit into one request. The others are not even made, if `forms` makes them on demand."""
-    batch: list[ActuationForm] = []
+    batch: list[MaterializationRequest] = []
     size = 0
     for form in islice(forms, 1 + STARTED_TOGETHER_MAX):
         batch.append(form)

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.protocol.serialization.identifiers import AssetId
 from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, has_member
 from comity.steps.node_access.governed_assets import GovernedAssets
@@ -77,11 +77,11 @@ def file_problem(
     )
 
 
-def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | None) -> list[TermForm]:
+def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | None) -> list[CodedReason]:
     """A cause for each output that belongs to another organization: only its writer makes an asset."""
     member = governed.member if governed is not None else ""
     return [
-        TermForm(
+        CodedReason(
             "not_the_writer",
             {"asset": asset, "member": member},
             message=(

@@ -11,15 +11,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import (
-    ActuationAnswer,
-    ActuationForm,
-    ContextForm,
+    MaterializationRequest,
+    MaterializationResponse,
     NodeClient,
     NodeError,
-    StepAnswer,
-    StepForm,
+    StepMeasurement,
+    StepRequest,
+    StepResponse,
 )
-from comity.node.client.evidence_schemas import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
+from comity.node.client.evidence_schemas import (
+    ChallengesRequest,
+    CoalitionChallenges,
+    EvidenceRequest,
+    EvidenceResponse,
+)
 from comity.protocol.decision_inputs.evidence import binding_of, output_statement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
@@ -27,7 +32,7 @@ from comity.protocol.serialization.encoding import encode
 if TYPE_CHECKING:
     from nacl.signing import SigningKey
 
-    from comity.steps.evidence.devices import Device
+    from comity.steps.evidence.devices import AttestationDevice
 
 ATTESTER_VARIABLE: Final = "COMITY_ATTESTER"
 """Environment variable: the device that signs a step's attestation evidence, such as `tpm2`, `snp`, `tdx`, or
@@ -44,7 +49,7 @@ class DeviceFailedError(NodeError):
     default_code = "device_failed"
 
 
-def own_device() -> Device | None:
+def own_device() -> AttestationDevice | None:
     """The device that `COMITY_ATTESTER` names. An unknown kind raises `ConfigError`."""
     named = os.environ.get(ATTESTER_VARIABLE, "").strip()
     if named in ("", "software"):
@@ -54,7 +59,7 @@ def own_device() -> Device | None:
     return device_of(named, os.environ.get(CERTIFICATE_VARIABLE, ""))
 
 
-def with_device(context: ContextForm) -> ContextForm:
+def with_device(context: StepMeasurement) -> StepMeasurement:
     """Raises: ConfigError: as `own_device`."""
     device = own_device()
     return context if device is None else replace(context, device=device.kind)
@@ -63,12 +68,12 @@ def with_device(context: ContextForm) -> ContextForm:
 class AttestingClient(NodeClient):
     """A client for one step. It attests after the step is submitted, and again if the node says that it is time."""
 
-    _context: ContextForm | None = None
-    _device: Device | None = None
+    _context: StepMeasurement | None = None
+    _device: AttestationDevice | None = None
     _key: SigningKey | None = None
-    _form: StepForm | None = None
+    _form: StepRequest | None = None
 
-    def submit_step(self, form: StepForm) -> StepAnswer:
+    def submit_step(self, form: StepRequest) -> StepResponse:
         """Raises: ConfigError: as `own_device`. NodeError: of the device or of the node."""
         self._form, self._context, self._device = form, form.context, own_device()
         if form.context is None or self._device is None:
@@ -83,21 +88,21 @@ class AttestingClient(NodeClient):
         self._attest(answer.intent, self._context)
         return super().step(answer.intent, max(form.wait_s, ANSWER_S))
 
-    def step(self, intent: str, wait_s: float = 0.0) -> StepAnswer:
+    def step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
         answer = super().step(intent, wait_s)
         if not answer.attest or self._context is None:
             return answer
         self._attest(intent, self._context)
         return super().step(intent, min(wait_s, ANSWER_S))
 
-    def actuate(self, form: ActuationForm) -> ActuationAnswer:
+    def actuate(self, form: MaterializationRequest) -> MaterializationResponse:
         return super().actuate(self._signed(form))
 
     def vouched(self, statement: bytes) -> bytes:
         """The signature of the attested context over a statement; empty if no device attests this process."""
         return self._key.sign(statement).signature if self._key is not None else b""
 
-    def _signed(self, form: ActuationForm) -> ActuationForm:
+    def _signed(self, form: MaterializationRequest) -> MaterializationRequest:
         if self._key is None:
             return form
         statement = output_statement(
@@ -107,21 +112,21 @@ class AttestingClient(NodeClient):
             form, signature=self._key.sign(statement).signature, also=list(map(self._signed, form.also))
         )
 
-    def _attest(self, intent: str, context: ContextForm) -> None:
+    def _attest(self, intent: str, context: StepMeasurement) -> None:
         """Give evidence in each coalition that decides on the step."""
         device, key = self._device, bytes(self._key.verify_key) if self._key is not None else b""
         code = self._form.sources if self._form is not None else None
         digests = {digest.hex() for digest in code.digests(code.assets).values()} if code else set[str]()
         try:
-            asked = ChallengesForm(intent, *(device.identity() if device is not None else ()))
-            for request in self._post("/v1/challenges", asked, list[Challenged]):
+            asked = ChallengesRequest(intent, *(device.identity() if device is not None else ()))
+            for request in self._post("/v1/challenges", asked, list[CoalitionChallenges]):
                 named, node_key = bytes.fromhex(request.intent), bytes.fromhex(request.node_key)
                 answered = [bytes.fromhex(challenge) for challenge in request.challenges]
                 sources = sorted(digests.intersection(request.sources))
                 measured = context.measurement(map(bytes.fromhex, sources))
                 binding = binding_of(named, node_key, key, measured, answered)
                 quoted = encode(device.quote(binding, request.wrapped)) if device is not None else b""
-                form = EvidenceForm(request.intent, context, request.challenges, key, quoted, sources)
-                self._post("/v1/evidence", form, EvidenceAnswer)
+                form = EvidenceRequest(request.intent, context, request.challenges, key, quoted, sources)
+                self._post("/v1/evidence", form, EvidenceResponse)
         except ConfigError as exc:
             raise DeviceFailedError(str(exc)) from exc

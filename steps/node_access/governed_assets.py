@@ -17,13 +17,13 @@ from typing import Final
 import msgspec
 
 from comity.node.client import NodeClient, NodeError, WorkerAccess
-from comity.node.client.audit_mode_file import EVERYTHING, Observed, read_observed
+from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns, read_observed
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.name_escaping import asset_spelled, has_member
-from comity.steps.node_access.node_location import NodePlace, client_of
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.node_location import NodeLocation, client_of
+from comity.steps.node_access.retrying_client import RetryingClient
 
 GOVERNED_FILE: Final = "governed.json"
 """File in the node's home. The node writes it when it starts and when policy changes."""
@@ -46,7 +46,7 @@ class GovernedAssets:
     member: str
     patterns: list[str]
     namespaces: list[str] = field(default_factory=list[str])
-    observed: Observed = field(default_factory=Observed)
+    observed: AuditModePatterns = field(default_factory=AuditModePatterns)
     signed: tuple[str, ...] | None = None
 
     def name(self, assets: Iterable[str]) -> bool:
@@ -72,7 +72,7 @@ class GovernedAssets:
         return self.observed.covers(asset if has_member(asset) else f"{self.member}/{asset}")
 
 
-def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:
+def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
     """The list in the node's home; None if there is none, or if no node is known. A worker asks the node for it.
 
     Before its first start a node has written no list. Then any asset may be governed that is not under observation.
@@ -86,7 +86,7 @@ def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:
         return _fetch_for_worker(home)
     if isinstance(home, LocalNode):
         if not home.ruled:
-            return GovernedAssets("", [EVERYTHING], observed=Observed((EVERYTHING,)))
+            return GovernedAssets("", [EVERYTHING], observed=AuditModePatterns((EVERYTHING,)))
         if home.digest_in_force() != home.rules_digest():
             # The node has not taken the present rules, so any asset may be governed.
             return GovernedAssets("", [EVERYTHING])
@@ -106,10 +106,12 @@ def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:
         stored = msgspec.json.decode(data, type=GovernedAssets)
     except (msgspec.DecodeError, RecursionError) as exc:
         raise ConfigError(f"{path} is not a valid list of governed assets: {exc}") from exc
-    return replace(stored, observed=observed if stored.signed is None else Observed(stored.signed, observed))
+    return replace(
+        stored, observed=observed if stored.signed is None else AuditModePatterns(stored.signed, observed)
+    )
 
 
-def may_govern(home: NodePlace | None, outputs: Iterable[str], origins: Iterable[str]) -> bool:
+def may_govern(home: NodeLocation | None, outputs: Iterable[str], origins: Iterable[str]) -> bool:
     """Whether a policy may cover a step, as in `concerns`. Only the node's own list can rule that out."""
     try:
         governed = read_governed_assets(home)
@@ -120,11 +122,13 @@ def may_govern(home: NodePlace | None, outputs: Iterable[str], origins: Iterable
 
 def _fetch_for_worker(access: WorkerAccess) -> GovernedAssets:
     try:
-        return governed_at(PatientClient(client_of(access), WORKER_WAIT_S))
+        return governed_at(RetryingClient(client_of(access), WORKER_WAIT_S))
     except NodeError as exc:
         raise ConfigError(f"Cannot get the list of governed assets from the node: {exc}") from exc
 
 
 def governed_at(client: NodeClient) -> GovernedAssets:
     form = client.governed_assets()
-    return GovernedAssets(form.member, form.patterns, form.namespaces, Observed(tuple(form.observed)))
+    return GovernedAssets(
+        form.member, form.patterns, form.namespaces, AuditModePatterns(tuple(form.observed))
+    )

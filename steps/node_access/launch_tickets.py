@@ -17,7 +17,7 @@ from typing import Final
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.steps.node_access.node_location import NodePlace
+from comity.steps.node_access.node_location import NodeLocation
 from comity.steps.node_access.preview_selection import PREVIEW, preview_of, require_filled
 
 TICKET_VARIABLE: Final = "COMITY_TICKET"
@@ -53,7 +53,7 @@ class Requester:
 
 
 def who_asks(
-    credential: str, requester: Requester | None, ticket: Path | str | None, place: NodePlace | None
+    credential: str, requester: Requester | None, ticket: Path | str | None, place: NodeLocation | None
 ) -> tuple[str, Requester | None]:
     """The credential and the requester of all runs. In a preview nobody has other rights than those of the preview."""
     if isinstance(place, LocalNode):
@@ -70,11 +70,11 @@ def _requester_from_file(ticket: Path | str | None) -> Requester | None:
         require_filled(os.environ, TICKET_VARIABLE, "to run without a launch ticket")
     named = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
     # The ticket names its credential.
-    return Requester(credential="", sign_ticket=_TicketFile(Path(named))) if named else None
+    return Requester(credential="", sign_ticket=_TicketFileReader(Path(named))) if named else None
 
 
 @dataclass(frozen=True, slots=True)
-class _TicketFile:
+class _TicketFileReader:
     """Reads the ticket from a file. Equal for equal paths, because definitions may be governed twice."""
 
     path: Path

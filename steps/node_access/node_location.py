@@ -25,11 +25,11 @@ from comity.node.client.local_node import (
     local_node_for,
 )
 from comity.node.client.node_client import TIMEOUT_S
-from comity.node.client.step_schemas import PolicyTexts
+from comity.node.client.step_schemas import ProjectPolicyFiles
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.local_paths import local_path
 
-NodePlace: TypeAlias = Path | WorkerAccess | LocalNode
+NodeLocation: TypeAlias = Path | WorkerAccess | LocalNode
 
 TEXT_BYTES_MAX: Final = 1_048_576
 """The longest file of a policy that a node reads."""
@@ -40,7 +40,7 @@ NO_NODE: Final = (
 )
 
 
-def node_place(home: Path | str | None = None) -> NodePlace | None:
+def node_place(home: Path | str | None = None) -> NodeLocation | None:
     """The node that an option names, else the environment; None if neither does.
 
     Raises:
@@ -55,7 +55,7 @@ def node_place(home: Path | str | None = None) -> NodePlace | None:
     return Path(named) if named else None
 
 
-def chosen_place(home: Path | str | None, code: Path, *, notebook: bool) -> NodePlace | None:
+def chosen_place(home: Path | str | None, code: Path, *, notebook: bool) -> NodeLocation | None:
     """The node of the project in the folder `code`: a named node, or a local one. None if another node may be meant.
 
     Raises:
@@ -68,7 +68,7 @@ def chosen_place(home: Path | str | None, code: Path, *, notebook: bool) -> Node
     return Path(local_path("home", place)) if isinstance(place, Path) else place
 
 
-def project_policies(code: Path) -> list[PolicyTexts]:
+def project_policies(code: Path) -> list[ProjectPolicyFiles]:
     """The policies of the project with some code, as its files are now."""
     try:
         project = local_node_for(code).project
@@ -79,7 +79,7 @@ def project_policies(code: Path) -> list[PolicyTexts]:
     return [_policy_texts(project, path.relative_to(project)) for path in paths]
 
 
-def _policy_texts(project: Path, policy: Path) -> PolicyTexts:
+def _policy_texts(project: Path, policy: Path) -> ProjectPolicyFiles:
     files, times = dict[str, str](), [0]
 
     def read(path: Path) -> str:
@@ -91,7 +91,7 @@ def _policy_texts(project: Path, policy: Path) -> PolicyTexts:
 
     for name in _files_named(read(policy)):
         read(policy.parent / name)
-    return PolicyTexts(str(policy), files, "".join(policy.parts[1:-1]), max(times))
+    return ProjectPolicyFiles(str(policy), files, "".join(policy.parts[1:-1]), max(times))
 
 
 @lru_cache(maxsize=8)
@@ -123,7 +123,7 @@ def _why_no_local_node() -> str:
     )
 
 
-def client_of(place: NodePlace | None, timeout_s: float = TIMEOUT_S) -> NodeClient:
+def client_of(place: NodeLocation | None, timeout_s: float = TIMEOUT_S) -> NodeClient:
     """A client of the node. A worker waits longer for an answer, because there is a network in between.
 
     Raises:

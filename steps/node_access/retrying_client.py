@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import Final
 
 from comity.node.client import (
-    ActuationAnswer,
-    ActuationForm,
-    AnswerInvalidError,
+    InvalidResponseError,
+    MaterializationRequest,
+    MaterializationResponse,
     NodeClient,
     NodeError,
     NodeNotRunningError,
@@ -31,7 +31,7 @@ PAUSE_S: Final = 0.5
 """Pause between two attempts to connect. A refused connection is cheap."""
 
 
-class PatientClient(AttestingClient):
+class RetryingClient(AttestingClient):
     """A client with the address and token of another one. It waits at most `wait_s` for an unreachable node.
 
     `say` is told of warnings, and once that a worker waits for the node before the work has begun.
@@ -64,7 +64,7 @@ class PatientClient(AttestingClient):
         """Tell the people who run the work of something that does not stop it."""
         (self._say_early or logging.getLogger("comity").warning)(f"Comity: {text}")
 
-    def actuate(self, form: ActuationForm) -> ActuationAnswer:
+    def actuate(self, form: MaterializationRequest) -> MaterializationResponse:
         """Record a result, and log each of the node's warnings once, however many partitions the step has."""
         answer = super().actuate(form)
         for text in answer.warnings:
@@ -91,7 +91,7 @@ class PatientClient(AttestingClient):
                 answer = super()._exchange(method, path, body, wait_s, bytes_max, repeats_s)
             except NodeNotRunningError as exc:
                 self._wait(exc)
-            except (NodeUnreachableError, AnswerInvalidError) as exc:
+            except (NodeUnreachableError, InvalidResponseError) as exc:
                 if isinstance(exc, NodeTimeoutError) and not self.is_worker:
                     raise
                 # The request may have arrived.

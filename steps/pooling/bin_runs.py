@@ -8,18 +8,18 @@ from itertools import pairwise
 from typing import Final
 
 from comity.protocol.pooling.aggregates import Bins, Count
-from comity.steps.pooling.layers import Array, Cells, np
+from comity.steps.pooling.layers import Array, GroupedRows, np
 from comity.steps.pooling.measures import Measure
 
 RUNS_MAX: Final = 50
 """A run has at least this part of its group. Thin tails tell nothing of a quartile."""
 
 
-def bin_runs(measure: Measure, cells: Cells, least: int) -> dict[int, Bins]:
+def bin_runs(measure: Measure, cells: GroupedRows, least: int) -> dict[int, Bins]:
     """The runs of each group. The counts below each border are rounded down to a multiple of the least group."""
     width = len(measure.column.edges) + 1
     slots = cells.cell.astype(np.int64) * width + measure.bins[cells.rows]
-    bins, runs = Cells.ordered(cells.rows, slots, cells.person, cells.end * width), dict[int, Bins]()
+    bins, runs = GroupedRows.ordered(cells.rows, slots, cells.person, cells.end * width), dict[int, Bins]()
     for group in np.flatnonzero(cells.sizes).tolist():
         lasts = _last_bins(bins, group * width, width, least)
         *below, total = np.cumsum(bins.sizes[group * width :][:width])[lasts].tolist()
@@ -34,7 +34,7 @@ def bin_runs(measure: Measure, cells: Cells, least: int) -> dict[int, Bins]:
     return runs
 
 
-def _last_bins(bins: Cells, start: int, width: int, least: int) -> list[int]:
+def _last_bins(bins: GroupedRows, start: int, width: int, least: int) -> list[int]:
     """The last bin of each run of one group.
 
     Runs grow from both ends towards the median. So at least `least` persons lie beyond each border, and no border

@@ -10,14 +10,14 @@ from difflib import get_close_matches
 from itertools import islice
 from typing import Any, Final
 
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.offered_files import read_offered
 from comity.steps.pooling.time_zones import days_of_texts, days_of_times, has_zone
 from comity.steps.tables.arrow import Table, without_views
 from comity.steps.tables.csv_normalization import BETWEEN, MINUS, NOTHING, NUMBERS
 from comity.steps.tables.pandas_types import TEXTS, decoded, pa, pc
 
-__all__ = ["FittedColumns", "as_text", "fit", "read_offered", "site_name", "without_placeholders"]
+__all__ = ["ConvertedColumns", "as_text", "fit", "read_offered", "site_name", "without_placeholders"]
 
 FLOAT_MAX: Final = 1e140
 """The sum of the squares of larger numbers may be infinite."""
@@ -30,7 +30,7 @@ _YEAR_LAST: Final = r"^(\d\d?)[./-](\d\d?)[./-](\d{4})$"
 
 
 @dataclass(frozen=True, slots=True)
-class FittedColumns:
+class ConvertedColumns:
     """The columns that fit, their names at the site, and a sentence for each other column. Sentences quote values.
 
     `zoned` are the site's names of the columns whose days come from times with a zone.
@@ -42,17 +42,17 @@ class FittedColumns:
     zoned: list[str]
 
 
-class _MisfitError(Exception):
+class _ColumnMismatchError(Exception):
     """A column does not fit. The message continues a sentence that begins with the column."""
 
 
 def fit(
     table: Table,
-    terms: Terms,
+    terms: TableTerms,
     columns: Mapping[str, str],
     values: Mapping[str, Mapping[str, str]],
     zone: str = "",
-) -> FittedColumns:
+) -> ConvertedColumns:
     """Fit each column of the terms. The person's column becomes text.
 
     Args:
@@ -84,12 +84,14 @@ def fit(
             sources[name] = source
             if column and column.type == "date" and has_zone(cells):
                 zoned.append(source)
-        except _MisfitError as exc:
+        except _ColumnMismatchError as exc:
             misfits[name] = f"Column {source!r} {exc}.{leave_out}"
         except pa.ArrowException:
             wanted = column.type if column else "text"
             misfits[name] = f"Column {source!r} has type {cells.type}. Convert it to {wanted}.{leave_out}"
-    return FittedColumns(fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits, zoned)
+    return ConvertedColumns(
+        fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits, zoned
+    )
 
 
 def site_name(table: Table, name: str, columns: Mapping[str, str]) -> str | None:
@@ -150,7 +152,7 @@ def _person_ids(cells: Any) -> Any:
         cells = pa.array([str(value) if value else None for value in cells.to_pylist()], pa.string())
     ids = _without_zero_fraction(without_placeholders(as_text(cells)))
     if 0 < len(ids) == ids.null_count:
-        raise _MisfitError("is empty, so people cannot be counted. Fill it with person IDs")
+        raise _ColumnMismatchError("is empty, so people cannot be counted. Fill it with person IDs")
     return ids
 
 
@@ -168,7 +170,7 @@ def _fit_column(cells: Any, column: Column, zone: str, mapping: Mapping[str, str
     cure = (
         _code_cure(column, cells, typed, mapping) if column.type == "integer" else _value_cure(column, others)
     )
-    raise _MisfitError(
+    raise _ColumnMismatchError(
         f"contains {_excerpt(others)}, but the table definition allows only"
         f" {_excerpt(list(column.values), _SHOWN_NAMES)}. Ask the member who invited you to add your values"
         f" to the definition, or {cure}"
@@ -244,7 +246,7 @@ def _require(fits: Any, cells: Any, column: Column, wanted: str) -> None:
         wanted = f"one of {_excerpt(list(column.values), _SHOWN_NAMES)}" if column.values else wanted
         flag = _flag("value", f"{column.name}:{others[0]}=")
         mapping = _flag("value", f"{column.name}:{others[0]}=THEIRS")
-        raise _MisfitError(
+        raise _ColumnMismatchError(
             f"contains {_excerpt(others)}, but the table definition requires {wanted}. Correct the table,"
             f" map a value with {mapping}, or treat a value as missing with {flag}"
         )
@@ -298,9 +300,11 @@ def _dates(texts: Any, column: Column) -> Any:
         with contextlib.suppress(pa.ArrowInvalid):
             readings.append(pc.replace_substring_regex(ordered, r"-(\d)\b", r"-0\1").cast(pa.date32()))
     if not readings:
-        raise _MisfitError("contains a date that does not exist. Correct it, and use the format 2024-01-31")
+        raise _ColumnMismatchError(
+            "contains a date that does not exist. Correct it, and use the format 2024-01-31"
+        )
     if not readings[0].equals(readings[-1]):
-        raise _MisfitError(
+        raise _ColumnMismatchError(
             "contains ambiguous dates that could be either day-first or month-first. Use the format"
             " 2024-01-31"
         )

@@ -12,12 +12,19 @@ from typing import Final
 
 import msgspec
 
-from comity.protocol.pooling.aggregates import ANSWER_BYTES_MAX, PARTS_MAX, Figure, Group, Plan, QuestionError
+from comity.protocol.pooling.aggregates import (
+    ANSWER_BYTES_MAX,
+    PARTS_MAX,
+    Aggregate,
+    GroupExpression,
+    PooledQueryError,
+    QueryPlan,
+)
 from comity.protocol.pooling.table_one import grouping_of, groupings, totals_of
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.group_and_filter_sql import group_of, key_or_measure, suggestion, where_of
 from comity.steps.pooling.sql_tokens import DESCRIPTION, SHARE, TOO_DEEP
-from comity.steps.pooling.sql_tree import ALL, TRUE, Node, Select, read_select, require_small
+from comity.steps.pooling.sql_tree import ALL, TRUE, ParsedSelect, SqlNode, read_select, require_small
 from comity.steps.tables.duckdb_types import quoted
 
 KEYS_MAX: Final = 16
@@ -86,19 +93,19 @@ class Statistic:
 
 
 @dataclass(frozen=True, slots=True)
-class CompiledQuestion:
+class CompiledPooledQuery:
     """A question that sites can answer.
 
     `outputs`, `having` and `order` have no columns. Their nodes `group` and `statistic` have a place in `plan.groups`
     or `statistics` as their text. A histogram has two further groups: the bounds of its intervals.
     """
 
-    terms: Terms
-    plan: Plan
+    terms: TableTerms
+    plan: QueryPlan
     statistics: tuple[Statistic, ...] = ()
-    outputs: tuple[tuple[str, Node], ...] = ()
-    having: Node = TRUE
-    order: tuple[tuple[Node, str], ...] = ()
+    outputs: tuple[tuple[str, SqlNode], ...] = ()
+    having: SqlNode = TRUE
+    order: tuple[tuple[SqlNode, str], ...] = ()
     limit: int | None = None
     offset: int = 0
 
@@ -107,25 +114,25 @@ class CompiledQuestion:
         return any(statistic.function == "histogram" for statistic in self.statistics)
 
 
-def compile_question(sql: str, tables: Sequence[Terms]) -> CompiledQuestion:
+def compile_question(sql: str, tables: Sequence[TableTerms]) -> CompiledPooledQuery:
     """Raises: QuestionError: saying what to write instead."""
     select = read_select(sql)
     for terms in tables:
         if terms.name == select.table.lower():
-            compiler = _Compiler(terms, select)
+            compiler = _QueryCompiler(terms, select)
             return compiler.described() if select.describes else compiler.compiled()
     names = [terms.name for terms in tables]
-    raise QuestionError(
+    raise PooledQueryError(
         f"The policy does not define a table named {select.table!r:.80}. {suggestion(select.table, names)}"
     )
 
 
-def site_sql(plan: Plan, terms: Terms) -> str:
+def site_sql(plan: QueryPlan, terms: TableTerms) -> str:
     """A SELECT for the plan and for each part. They show people what a site computes, before its checks."""
     return ";\n".join(_select_of(part, terms) for part in (plan, *plan.parts))
 
 
-def _select_of(plan: Plan, terms: Terms) -> str:
+def _select_of(plan: QueryPlan, terms: TableTerms) -> str:
     persons = f"count(DISTINCT {quoted(terms.person)})" if terms.person else "count(*)"
     items = [group.sql for group in plan.groups]
     for figure in plan.figures:
@@ -153,40 +160,40 @@ def _select_of(plan: Plan, terms: Terms) -> str:
     return "\n".join(f"{word} {text}" for word, text in clauses.items() if text)
 
 
-def _has_aggregate(node: Node) -> bool:
+def _has_aggregate(node: SqlNode) -> bool:
     return any(name in _AGGREGATES for name in node.texts("call"))
 
 
-def _follows_from(node: Node, groups: Sequence[Node]) -> bool:
+def _follows_from(node: SqlNode, groups: Sequence[SqlNode]) -> bool:
     return node in groups or (
         node.kind != "column" and all(_follows_from(part, groups) for part in node.parts)
     )
 
 
-def _at_place(node: Node, items: Sequence[Node]) -> Node:
+def _at_place(node: SqlNode, items: Sequence[SqlNode]) -> SqlNode:
     """The item of the SELECT that a number names. Any other node stands for itself."""
     if node.kind != "number":
         return node
     if node.text not in map(str, range(1, len(items) + 1)):
-        raise QuestionError(
+        raise PooledQueryError(
             f"Position {node.text} is not in the SELECT list. Use a number between 1 and {len(items)}."
         )
     return items[int(node.text) - 1]
 
 
-class _Compiler:
-    def __init__(self, terms: Terms, select: Select) -> None:
+class _QueryCompiler:
+    def __init__(self, terms: TableTerms, select: ParsedSelect) -> None:
         self._terms, self._select = terms, select
         self._names = {name.casefold(): name for name in terms.names}
-        self._aliases: dict[str, Node] = {}
-        self._outputs: dict[str, Node] = {}
-        self._grouped: list[Node] = []
-        self._groups: list[Group] = []
-        self._figures: dict[Figure, int] = {}
+        self._aliases: dict[str, SqlNode] = {}
+        self._outputs: dict[str, SqlNode] = {}
+        self._grouped: list[SqlNode] = []
+        self._groups: list[GroupExpression] = []
+        self._figures: dict[Aggregate, int] = {}
         self._statistics: dict[Statistic, int] = {}
 
-    def compiled(self) -> CompiledQuestion:
-        select, items = self._select, list[Node]()
+    def compiled(self) -> CompiledPooledQuery:
+        select, items = self._select, list[SqlNode]()
         for item in select.items:
             items.append(self._resolved(item.node))
             self._aliases |= {item.alias.casefold(): items[-1]} if item.alias else {}
@@ -197,7 +204,7 @@ class _Compiler:
         if groups == [ALL]:
             groups = [item for item in items if not _has_aggregate(item)]
         if any(map(_has_aggregate, (where, *groups))):
-            raise QuestionError(
+            raise PooledQueryError(
                 "WHERE and GROUP BY cannot contain aggregates. To filter on an aggregate, use HAVING."
             )
         self._group_by(list(dict.fromkeys(groups)))
@@ -215,23 +222,23 @@ class _Compiler:
         )
         named = self._with_intervals(list(zip(headings, outputs, strict=True)))
         plan, statistics = self._plan(where), tuple(self._statistics)
-        return CompiledQuestion(
+        return CompiledPooledQuery(
             self._terms, plan, statistics, named, having, keys, select.limit, select.offset
         )
 
-    def described(self) -> CompiledQuestion:
+    def described(self) -> CompiledPooledQuery:
         select, terms = self._select, self._terms
         items, where = [self._resolved(item.node) for item in select.items], self._resolved(select.where)
         groups = [_at_place(self._resolved(node), items) for node in select.groups]
         mistakes = (
-            items != [Node("star")] and any(item.kind != "column" for item in items),
+            items != [SqlNode("star")] and any(item.kind != "column" for item in items),
             any(item.alias for item in select.items),
             (select.having, select.order, select.limit, select.offset) != (TRUE, [], None, 0),
             groups[1:] or groups == [ALL],
             any(map(_has_aggregate, (where, *groups))),
         )
         if any(mistakes):
-            raise QuestionError(
+            raise PooledQueryError(
                 "DESCRIBE supports only * or plain column names, an optional WHERE clause, and at most one"
                 f" GROUP BY key. For example: {DESCRIPTION}"
             )
@@ -241,25 +248,25 @@ class _Compiler:
             key for key in dict.fromkeys(named or terms.columns) if not by or grouping_of(key)[0] != by
         ]
         if not 0 < len(columns) <= DESCRIBED_MAX:
-            raise QuestionError(
+            raise PooledQueryError(
                 f"A Table 1 must have between 1 and {DESCRIBED_MAX} columns in addition to its grouping key."
                 " List the columns explicitly."
             )
-        parts: list[Plan] = []
+        parts: list[QueryPlan] = []
         for name, (keys, figures) in groupings(terms, by, columns):
-            nodes = (where, Node("column", text=name), *(groups if keys[:1] == by else ()))
-            parts.append(Plan(terms.name, self._used(nodes, ()), condition, keys, figures))
-        used = self._used((where, *groups, *(Node("column", text=key.name) for key in columns)), ())
-        plan = Plan(terms.name, used, condition, (), totals_of(terms), tuple(parts), describes=True)
+            nodes = (where, SqlNode("column", text=name), *(groups if keys[:1] == by else ()))
+            parts.append(QueryPlan(terms.name, self._used(nodes, ()), condition, keys, figures))
+        used = self._used((where, *groups, *(SqlNode("column", text=key.name) for key in columns)), ())
+        plan = QueryPlan(terms.name, used, condition, (), totals_of(terms), tuple(parts), describes=True)
         if len(msgspec.json.encode(plan)) > PLAN_BYTES_MAX:
-            raise QuestionError(TOO_DEEP)
-        return CompiledQuestion(terms, plan)
+            raise PooledQueryError(TOO_DEEP)
+        return CompiledPooledQuery(terms, plan)
 
-    def _with_intervals(self, outputs: list[tuple[str, Node]]) -> tuple[tuple[str, Node], ...]:
+    def _with_intervals(self, outputs: list[tuple[str, SqlNode]]) -> tuple[tuple[str, SqlNode], ...]:
         """The outputs. The bounds of a histogram's intervals stand before its counts."""
         if any(statistic.function == "histogram" for statistic in self._statistics):
             if len(self._statistics) > 1:
-                raise QuestionError(
+                raise PooledQueryError(
                     "A histogram returns one row per interval, so it cannot be combined with other"
                     " aggregates. Request them in a separate query."
                 )
@@ -268,51 +275,53 @@ class _Compiler:
                 (at for at, (_, node) in enumerate(outputs) if node.texts("statistic")), len(outputs)
             )
             bounds = enumerate((f"{name}_from", f"{name}_below"), first)
-            outputs[place:place] = [(heading, Node("group", text=str(at))) for at, heading in bounds]
+            outputs[place:place] = [(heading, SqlNode("group", text=str(at))) for at, heading in bounds]
         return tuple(outputs)
 
-    def _plan(self, where: Node) -> Plan:
+    def _plan(self, where: SqlNode) -> QueryPlan:
         if not self._figures:
-            raise QuestionError(
+            raise PooledQueryError(
                 "Sites return only aggregates. Add an aggregate to the query, such as count(*)."
             )
         if len(self._figures) > FIGURES_MAX:
-            raise QuestionError(
+            raise PooledQueryError(
                 f"A pooled query can request at most {FIGURES_MAX} aggregates. Split it into several queries."
             )
         condition, figures = where_of(where, self._terms), tuple(self._figures)
-        totals: dict[tuple[int, ...], dict[Figure, None]] = {}
+        totals: dict[tuple[int, ...], dict[Aggregate, None]] = {}
         for statistic in self._statistics:
             if statistic.over is not None:
                 totals.setdefault(statistic.over, {})[figures[statistic.figure]] = None
         if len(totals) > TOTALS_MAX:
-            raise QuestionError(
+            raise PooledQueryError(
                 f"A pooled query can have at most {TOTALS_MAX} distinct OVER clauses. Split it into several"
                 " queries."
             )
         sql = "".join([condition, *(group.sql for group in self._groups)])
         if len(sql.encode()) * (1 + len(totals)) > PLAN_BYTES_MAX:
-            raise QuestionError(TOO_DEEP)
+            raise PooledQueryError(TOO_DEEP)
 
-        def plan(places: Sequence[int], given: tuple[Figure, ...], parts: tuple[Plan, ...] = ()) -> Plan:
+        def plan(
+            places: Sequence[int], given: tuple[Aggregate, ...], parts: tuple[QueryPlan, ...] = ()
+        ) -> QueryPlan:
             columns = self._used((where, *(self._grouped[place] for place in places)), given)
             groups = tuple(self._groups[place] for place in places)
-            return Plan(self._terms.name, columns, condition, groups, given, parts)
+            return QueryPlan(self._terms.name, columns, condition, groups, given, parts)
 
         parts = tuple(plan(places, tuple(given)) for places, given in totals.items())
         return plan(range(len(self._groups)), figures, parts)
 
-    def _used(self, nodes: Sequence[Node], figures: Sequence[Figure]) -> tuple[str, ...]:
+    def _used(self, nodes: Sequence[SqlNode], figures: Sequence[Aggregate]) -> tuple[str, ...]:
         used = {name for node in nodes for name in node.texts("column")}
         used.update(figure.column for figure in figures)
         return tuple(column.name for column in self._terms.columns if column.name in used)
 
-    def _resolved(self, node: Node) -> Node:
+    def _resolved(self, node: SqlNode) -> SqlNode:
         """The node with columns as the terms name them, and with the expression of each alias."""
         name = node.text.casefold()
         match node.kind:
             case "name" | "qualified" if name in self._names:
-                return Node("column", text=self._names[name])
+                return SqlNode("column", text=self._names[name])
             case "name" if name in self._aliases:
                 return self._aliases[name]
             case "name" | "qualified":
@@ -322,32 +331,32 @@ class _Compiler:
                     if is_value
                     else suggestion(name, self._terms.names)
                 )
-                raise QuestionError(
+                raise PooledQueryError(
                     f"The definition of table {self._terms.name} has no column {node.text!r:.80}. {hint}"
                 )
             case "call" if node.text not in (*_AGGREGATES, *_FUNCTIONS):
                 instead = _INSTEAD.get(name) or suggestion(name, (*_AGGREGATES, *_FUNCTIONS))
-                raise QuestionError(f"Pooled queries do not support the function {name!r:.80}. {instead}")
+                raise PooledQueryError(f"Pooled queries do not support the function {name!r:.80}. {instead}")
             case _:
-                return Node(node.kind, tuple(map(self._resolved, node.parts)), node.text)
+                return SqlNode(node.kind, tuple(map(self._resolved, node.parts)), node.text)
 
-    def _group_by(self, nodes: Sequence[Node]) -> None:
+    def _group_by(self, nodes: Sequence[SqlNode]) -> None:
         if len(nodes) > KEYS_MAX:
-            raise QuestionError(
+            raise PooledQueryError(
                 f"A pooled query can group by at most {KEYS_MAX} keys. Split it into several queries."
             )
         if ALL in nodes:
-            raise QuestionError("GROUP BY cannot combine ALL with explicit keys. Use one or the other.")
+            raise PooledQueryError("GROUP BY cannot combine ALL with explicit keys. Use one or the other.")
         for node in (node for node in nodes if node.texts("column")):
             try:
                 self._groups.append(group_of(node, self._terms))
                 self._grouped.append(node)
-            except QuestionError:
+            except PooledQueryError:
                 # The asker computes a label of other groups.
                 if not _follows_from(node, [other for other in nodes if other is not node]):
                     raise
 
-    def _sort_keys(self, node: Node, outputs: Sequence[Node]) -> Sequence[Node]:
+    def _sort_keys(self, node: SqlNode, outputs: Sequence[SqlNode]) -> Sequence[SqlNode]:
         match node.kind:
             case "all":
                 return outputs
@@ -358,10 +367,10 @@ class _Compiler:
             case _:
                 return [self._pooled(self._resolved(node))]
 
-    def _pooled(self, node: Node) -> Node:
+    def _pooled(self, node: SqlNode) -> SqlNode:
         """The node as an expression over groups and statistics."""
         if node in self._grouped:
-            return Node("group", text=str(self._grouped.index(node)))
+            return SqlNode("group", text=str(self._grouped.index(node)))
         match node.kind:
             case "call" if node.text in _AGGREGATES:
                 return self._node(self._statistic(node))
@@ -369,107 +378,107 @@ class _Compiler:
                 return self._node(self._total(*node.parts))
             case "/":
                 parts = tuple(map(self._pooled, node.parts))
-                return self._share(*parts) or Node("/", parts)
+                return self._share(*parts) or SqlNode("/", parts)
             case "column" if node.text.casefold() in self._outputs:
                 return self._outputs[node.text.casefold()]
             case "column":
                 is_key = key_or_measure(self._terms, node.text).key
                 instead = "Add it to GROUP BY." if is_key else f"Use an aggregate such as avg({node.text})."
-                raise QuestionError(
+                raise PooledQueryError(
                     f"{node.text} must appear in GROUP BY or inside an aggregate function. {instead}"
                 )
             case "star" | "all" | "distinct":
-                raise QuestionError(
+                raise PooledQueryError(
                     "Sites do not return individual rows. Select keys and aggregates, such as count(*)."
                 )
             case _:
-                return Node(node.kind, tuple(map(self._pooled, node.parts)), node.text)
+                return SqlNode(node.kind, tuple(map(self._pooled, node.parts)), node.text)
 
-    def _node(self, statistic: Statistic) -> Node:
-        return Node("statistic", text=str(self._statistics.setdefault(statistic, len(self._statistics))))
+    def _node(self, statistic: Statistic) -> SqlNode:
+        return SqlNode("statistic", text=str(self._statistics.setdefault(statistic, len(self._statistics))))
 
-    def _total(self, call: Node, *partition: Node) -> Statistic:
+    def _total(self, call: SqlNode, *partition: SqlNode) -> Statistic:
         """The total of a count or a sum. Sites give it, because the listed rows lack the small groups."""
         match call:
-            case Node("call", (Node("call", _, "count" | "sum") as inner,), "sum"):
+            case SqlNode("call", (SqlNode("call", _, "count" | "sum") as inner,), "sum"):
                 statistic = self._statistic(inner)
             case _:
-                raise QuestionError(
+                raise PooledQueryError(
                     "OVER can be used only with the sum of a count or the sum of a sum, such as"
                     f" sum(count(*)) or sum(sum(x)). {SHARE}"
                 )
-        if statistic.figure == self._figures.get(Figure("persons")):
-            raise QuestionError(
+        if statistic.figure == self._figures.get(Aggregate("persons")):
+            raise PooledQueryError(
                 "Distinct counts of people cannot be totaled, because one person can belong to several"
                 " groups. Use sum(count(*)) OVER (), or count people in a separate query without GROUP BY."
             )
         if self._select.having != TRUE:
-            raise QuestionError(
+            raise PooledQueryError(
                 "OVER cannot be combined with HAVING. Move the condition to WHERE, or filter the result"
                 " afterward."
             )
         if not set(partition) <= set(self._grouped):
-            raise QuestionError(
+            raise PooledQueryError(
                 "PARTITION BY accepts only the query's grouping keys. Write them exactly as in GROUP BY."
             )
         over = tuple(sorted(set(map(self._grouped.index, partition))))
         return statistic if len(over) == len(self._groups) else replace(statistic, over=over)
 
-    def _share(self, dividend: Node, divisor: Node) -> Node | None:
+    def _share(self, dividend: SqlNode, divisor: SqlNode) -> SqlNode | None:
         """A count, perhaps scaled, divided by its own total. As one statistic, the quotient has bounds."""
         match dividend, divisor:
-            case Node("cast", (count,), "DOUBLE" | "FLOAT"), _:
+            case SqlNode("cast", (count,), "DOUBLE" | "FLOAT"), _:
                 return self._share(count, divisor)
-            case _, Node("cast", (total,), "DOUBLE" | "FLOAT"):
+            case _, SqlNode("cast", (total,), "DOUBLE" | "FLOAT"):
                 return self._share(dividend, total)
-            case Node("*", (Node("number") as factor, count) | (count, Node("number") as factor)), _:
+            case SqlNode("*", (SqlNode("number") as factor, count) | (count, SqlNode("number") as factor)), _:
                 share = self._share(count, divisor)
-                return share and Node("*", (share, factor))
-            case Node("statistic"), Node("statistic"):
+                return share and SqlNode("*", (share, factor))
+            case SqlNode("statistic"), SqlNode("statistic"):
                 own, whole = (list(self._statistics)[int(node.text)] for node in (dividend, divisor))
                 is_share = own != whole and own == replace(whole, over=None) and own.function == "count"
                 return self._node(replace(whole, function="share")) if is_share else None
             case _:
                 return None
 
-    def _place(self, figure: Figure) -> int:
+    def _place(self, figure: Aggregate) -> int:
         return self._figures.setdefault(figure, len(self._figures))
 
-    def _statistic(self, call: Node) -> Statistic:
+    def _statistic(self, call: SqlNode) -> Statistic:
         function, person = call.text, self._terms.person
         match function, call.parts:
-            case "count", () | (Node("star" | "number"),):
-                return Statistic(function, self._place(Figure("rows")))
-            case "count", (Node("distinct", (Node("column", _, name),)),) if name == person:
-                return Statistic(function, self._place(Figure("persons")))
-            case _, (Node("distinct"), *_):
+            case "count", () | (SqlNode("star" | "number"),):
+                return Statistic(function, self._place(Aggregate("rows")))
+            case "count", (SqlNode("distinct", (SqlNode("column", _, name),)),) if name == person:
+                return Statistic(function, self._place(Aggregate("persons")))
+            case _, (SqlNode("distinct"), *_):
                 persons = f"count(DISTINCT {person})" if person else "count(*)"
-                raise QuestionError(
+                raise PooledQueryError(
                     "Distinct values cannot be pooled across sites. Group by the key instead, or count"
                     f" people with {persons}."
                 )
-            case "count", (Node("column", _, name),):
+            case "count", (SqlNode("column", _, name),):
                 return Statistic(
-                    function, self._place(Figure("values", key_or_measure(self._terms, name).name))
+                    function, self._place(Aggregate("values", key_or_measure(self._terms, name).name))
                 )
-            case "histogram", (Node("column", _, name),):
+            case "histogram", (SqlNode("column", _, name),):
                 return Statistic(function, self._bins(name, "A histogram"))
-            case "median", (Node("column", _, name),):
+            case "median", (SqlNode("column", _, name),):
                 return self._quantile(name, Fraction(1, 2))
-            case "quantile_cont" | "quantile_disc", (Node("column", _, name), Node("number", _, share)):
+            case "quantile_cont" | "quantile_disc", (SqlNode("column", _, name), SqlNode("number", _, share)):
                 return self._quantile(name, Fraction(share))
             case "quantile_cont" | "quantile_disc", _:
-                raise QuestionError(
+                raise PooledQueryError(
                     f"{function} requires a plain column name and a single quantile, such as {function}(x,"
                     " 0.25)."
                 )
-            case _, (Node("column", _, name),):
-                total = self._place(Figure("sum", self._measure(name).name))
+            case _, (SqlNode("column", _, name),):
+                total = self._place(Aggregate("sum", self._measure(name).name))
                 return Statistic(
-                    function, self._place(Figure("squares", name)) if function in _SPREADS else total
+                    function, self._place(Aggregate("squares", name)) if function in _SPREADS else total
                 )
             case _:
-                raise QuestionError(
+                raise PooledQueryError(
                     f"{function} accepts only a single plain column, because an expression could single out"
                     f" a person. Do the arithmetic outside the aggregate, as in {function}(x) / 7, or group"
                     " by the condition."
@@ -478,7 +487,7 @@ class _Compiler:
     def _measure(self, name: str) -> Column:
         column = key_or_measure(self._terms, name)
         if not column.measure:
-            raise QuestionError(
+            raise PooledQueryError(
                 f"{name} is a key, not a measure, so queries cannot compute statistics such as its sum or"
                 " median. Group by it and use count(*) instead."
             )
@@ -486,16 +495,16 @@ class _Compiler:
 
     def _bins(self, name: str, what: str) -> int:
         if not self._measure(name).edges:
-            raise QuestionError(
+            raise PooledQueryError(
                 f"{what} requires bins, but the table definition has none for {name}. Bins are the value"
                 f" ranges in which sites count rows. Use avg({name}) instead, or add bins to the policy."
             )
-        return self._place(Figure("bins", name))
+        return self._place(Aggregate("bins", name))
 
     def _quantile(self, name: str, share: Fraction) -> Statistic:
         place = self._bins(name, "A quantile")
         if not 0 < share < 1:
-            raise QuestionError(
+            raise PooledQueryError(
                 "A quantile must be strictly between 0 and 1. To approximate the extremes, use 0.05 or 0.95."
             )
         return Statistic("quantile", place, share)

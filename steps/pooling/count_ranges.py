@@ -6,22 +6,26 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from comity.protocol.pooling.aggregates import Cause
-from comity.steps.pooling.layers import COUNTS, Array, Layer, Range, np, unpacked
-from comity.steps.pooling.span_cache import Context
+from comity.protocol.pooling.aggregates import InexactCause
+from comity.steps.pooling.layers import COUNTS, AggregateLayer, Array, CountRange, np, unpacked
+from comity.steps.pooling.span_cache import LedgerContext
 
 _MARGINS_MAX: Final = 32
 """Only this many of the coarsest and of the latest layers are searched for totals: each search reads all rows."""
 
 
-def on_grid(count: int, step: int, least: int, cause: Cause) -> Range:
+def on_grid(count: int, step: int, least: int, cause: InexactCause) -> CountRange:
     low = count - count % step
     return max(low, least), low + step, cause
 
 
 def ranges_of(
-    new: Layer, causes: Mapping[int, Cause], exact: Array, earlier: Sequence[Layer], context: Context
-) -> dict[int, Range]:
+    new: AggregateLayer,
+    causes: Mapping[int, InexactCause],
+    exact: Array,
+    earlier: Sequence[AggregateLayer],
+    context: LedgerContext,
+) -> dict[int, CountRange]:
     """The ranges of some cells: the one that has left before, else one beside an exact count, else one on a grid.
 
     A grid alone would give a small difference away whenever one of its lines lies between the two counts.
@@ -59,7 +63,12 @@ def ranges_of(
 
 
 def _find_remainders(
-    new: Layer, exact: Array, is_open: Array, earlier: Sequence[Layer], reach: int, context: Context
+    new: AggregateLayer,
+    exact: Array,
+    is_open: Array,
+    earlier: Sequence[AggregateLayer],
+    reach: int,
+    context: LedgerContext,
 ) -> Iterator[tuple[int, int, bool, bool]]:
     """Yield open cells that fall a few persons short of a total minus the exact cells in it, like `_neighbours`.
 
@@ -97,7 +106,7 @@ def _find_remainders(
 
 
 def _neighbours(
-    new: Layer, is_open: Array, earlier: Sequence[Layer], reach: int, context: Context
+    new: AggregateLayer, is_open: Array, earlier: Sequence[AggregateLayer], reach: int, context: LedgerContext
 ) -> Iterator[tuple[int, int, bool, bool]]:
     """For open cells, the first exact count whose rows differ in a few persons, and whether some are added or gone."""
     owners = context.owners

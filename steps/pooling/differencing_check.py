@@ -9,16 +9,26 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from comity.protocol.pooling.aggregates import Cause
+from comity.protocol.pooling.aggregates import InexactCause
 from comity.steps.pooling.count_ranges import ranges_of
-from comity.steps.pooling.layers import GROUPS, Array, Cells, Kind, Layer, Range, np, packed, unpacked
+from comity.steps.pooling.layers import (
+    GROUPS,
+    AggregateKind,
+    AggregateLayer,
+    Array,
+    CountRange,
+    GroupedRows,
+    np,
+    packed,
+    unpacked,
+)
 from comity.steps.pooling.levels import split_by_value
 from comity.steps.pooling.measures import Measure
-from comity.steps.pooling.related_sums import RelatedSums
-from comity.steps.pooling.response_history import Entry, Memory, Numbering
+from comity.steps.pooling.related_sums import RelatedSumsChecker
+from comity.steps.pooling.response_history import HistoryEntry, ResponseHistory, RowNumbering
 from comity.steps.pooling.site_table import SiteTable
-from comity.steps.pooling.span_cache import Spans
-from comity.steps.pooling.spans import Verdict
+from comity.steps.pooling.span_cache import SpanBuilder
+from comity.steps.pooling.spans import IsolationVerdict
 
 _SIMILAR: Final = 1.5
 _FIRST: Final = 2**62
@@ -26,15 +36,15 @@ _FIRST: Final = 2**62
 
 
 @dataclass(frozen=True, eq=False, slots=True)
-class Basis:
+class AggregateRows:
     """The rows behind a figure in one span. `total` has the same rows of the whole table, in one cell.
 
     If `cells` subdivide the figure's groups, `parent` maps each cell to its group, and all cells of a group must pass.
     """
 
-    kind: Kind
-    cells: Cells
-    total: Cells
+    kind: AggregateKind
+    cells: GroupedRows
+    total: GroupedRows
     amounts: bytes = b""
     parent: Array = None
 
@@ -45,42 +55,42 @@ class Basis:
 
 
 @dataclass(eq=False, slots=True)
-class Claim:
+class AggregateCandidate:
     """A figure that has to pass in each of some spans. Its cells that are not `exact` any more get `causes`.
 
     For a sum, `sum_of` has the measure's name and the basis in that measure's span.
     """
 
-    bases: list[Basis]
+    bases: list[AggregateRows]
     exact: Array
-    causes: dict[int, Cause] = field(default_factory=dict[int, Cause])
-    sum_of: tuple[str, Basis] | None = None
+    causes: dict[int, InexactCause] = field(default_factory=dict[int, InexactCause])
+    sum_of: tuple[str, AggregateRows] | None = None
 
-    def refuse(self, is_refused: Array, cause: Cause) -> None:
+    def refuse(self, is_refused: Array, cause: InexactCause) -> None:
         self.causes.update(dict.fromkeys(np.flatnonzero(self.exact & is_refused).tolist(), cause))
         self.exact = self.exact & ~is_refused
 
 
-class Checker:
+class DifferencingChecker:
     """Tests the figures of one answer. With `let_go`, neither earlier answers nor the table's total count."""
 
     def __init__(
-        self, table: SiteTable, numbering: Numbering, memory: Memory, least: int, *, let_go: bool
+        self, table: SiteTable, numbering: RowNumbering, memory: ResponseHistory, least: int, *, let_go: bool
     ) -> None:
         self._table, self._memory, self._let_go = table, memory, let_go
-        self._entry = Entry(
+        self._entry = HistoryEntry(
             memory.name, numbering.ledger, numbering.person, least, memory.latest, let_go, [], {}, True
         )
         self._context = memory.context(self._entry)
         memory.drafted_spans.clear()
-        self._planes: dict[Cells, Layer] = {}
+        self._planes: dict[GroupedRows, AggregateLayer] = {}
         self._amounts: dict[bytes, bytes] = {b"": b""}
         self._solvable_rows: dict[Measure, Array] = {}
 
     def entry(self) -> bytes:
         return self._memory.encoded(self._entry)
 
-    def settle(self, claims: Sequence[Claim]) -> None:
+    def settle(self, claims: Sequence[AggregateCandidate]) -> None:
         """Test the claims, their groups first. Except for a total, a figure is recorded in all its spans or in none."""
         kinds = dict.fromkeys(basis.kind for claim in claims for basis in claim.bases)
         totals = {GROUPS: self._test(GROUPS, claims, with_total=not self._let_go)}
@@ -94,7 +104,7 @@ class Checker:
         for kind, total in totals.items():
             self._entry.layers.extend([*total, *self._exact_layers(kind, claims).values()])
 
-    def ranges(self, claim: Claim) -> dict[int, Range]:
+    def ranges(self, claim: AggregateCandidate) -> dict[int, CountRange]:
         """The ranges for the cells of a count that are not exact."""
         if not claim.causes:
             return {}
@@ -104,7 +114,7 @@ class Checker:
         self._entry.layers.append(replace(layer, ranges=ranges))
         return ranges
 
-    def flag_solving_groups(self, category: Measure, groups: Cells) -> Array:
+    def flag_solving_groups(self, category: Measure, groups: GroupedRows) -> Array:
         """Flag new groups whose counts could be combined with a sum of codes from before 0.6.0 to count a rare code."""
         earlier = [] if self._let_go else self._memory.layers(self._entry.ledger)
         if category not in self._solvable_rows:
@@ -113,7 +123,7 @@ class Checker:
                 labels = unpacked(self._context.read(old.planes), old.end, len(self._context.owners))
                 labels = labels[table.numbers]
                 rows = np.flatnonzero(old.exact[labels] & table.filled[category.column.name])
-                cells = Cells.ordered(rows, labels[rows], table.person[rows], old.end)
+                cells = GroupedRows.ordered(rows, labels[rows], table.person[rows], old.end)
                 is_solvable |= split_by_value(category, cells).flag_rare(self._context.least)[labels]
             self._solvable_rows[category] = is_solvable
         overlaps = groups.reduce(self._solvable_rows[category][groups.rows], np.logical_or)
@@ -124,8 +134,8 @@ class Checker:
         ]
         return overlaps & ~np.isin(groups.reduce(self._table.mixed_numbers[groups.rows]), released)
 
-    def _test_related_sums(self, claims: Sequence[Claim]) -> None:
-        sums: dict[str, dict[Claim, Layer]] = {}
+    def _test_related_sums(self, claims: Sequence[AggregateCandidate]) -> None:
+        sums: dict[str, dict[AggregateCandidate, AggregateLayer]] = {}
         related: set[str] = set()
         for claim in claims:
             if claim.sum_of and claim.exact.any():
@@ -136,32 +146,34 @@ class Checker:
         if not sums:
             return
         self._entry = replace(self._entry, related=self._table.list_sum_families(related))
-        joint = RelatedSums(self._table, self._memory, self._context, let_go=self._let_go)
+        joint = RelatedSumsChecker(self._table, self._memory, self._context, let_go=self._let_go)
         # Measures with released sums go first, so that a site keeps withholding the same measure.
         for name in sorted(sums, key=lambda name: not joint.list_released(name)):
             for claim, admitted in zip(sums[name], joint.admit(name, list(sums[name].values())), strict=True):
                 claim.refuse(~admitted, "values")
 
-    def _test(self, kind: Kind, claims: Sequence[Claim], *, with_total: bool) -> list[Layer]:
+    def _test(
+        self, kind: AggregateKind, claims: Sequence[AggregateCandidate], *, with_total: bool
+    ) -> list[AggregateLayer]:
         """Test all cells in one span, the largest first. Returns the layer of the table's total if that has passed."""
         layers = self._exact_layers(kind, claims)
         if not layers:
             return []
         basis = next(basis for claim in claims for basis in claim.bases if basis.kind == kind)
         total = self._layer(
-            Basis(kind, basis.total, basis.total, basis.amounts), np.array([False, with_total])
+            AggregateRows(kind, basis.total, basis.total, basis.amounts), np.array([False, with_total])
         )
         # If the total is asked for, it stands only once.
         tried = {basis.total: total} | layers
         precedence = [np.full(2, _FIRST), *(_precedence(cells, claims) for cells in list(tried)[1:])]
 
-        def spans(*, is_fresh: bool) -> Spans:
-            return Spans(self._memory, self._context, kind, total.amounts, is_fresh=is_fresh)
+        def spans(*, is_fresh: bool) -> SpanBuilder:
+            return SpanBuilder(self._memory, self._context, kind, total.amounts, is_fresh=is_fresh)
 
         earlier = spans(is_fresh=self._let_go)
         verdicts = alone = earlier.verdicts(list(tried.values()), precedence)
         places = {cells: place for place, cells in enumerate(tried) if cells in layers}
-        is_refused = any((verdicts[place] == Verdict.ISOLATES).any() for place in places.values())
+        is_refused = any((verdicts[place] == IsolationVerdict.ISOLATES).any() for place in places.values())
         if is_refused and not earlier.is_empty:
             alone = spans(is_fresh=True).verdicts(list(tried.values()), precedence)
         for claim in (claim for claim in claims if claim.exact.any()):
@@ -170,10 +182,12 @@ class Checker:
                 for cell in np.flatnonzero(claim.exact[groups] & (verdicts[place] > 0)).tolist():
                     claim.exact[groups[cell]] = False
                     claim.causes[int(groups[cell])] = _cause(verdicts[place][cell], alone[place][cell])
-        return [total] if total.exact[1] and verdicts[0][1] == Verdict.PASSES else []
+        return [total] if total.exact[1] and verdicts[0][1] == IsolationVerdict.PASSES else []
 
-    def _exact_layers(self, kind: Kind, claims: Sequence[Claim]) -> dict[Cells, Layer]:
-        exact: dict[Cells, tuple[Basis, Array, Array]] = {}
+    def _exact_layers(
+        self, kind: AggregateKind, claims: Sequence[AggregateCandidate]
+    ) -> dict[GroupedRows, AggregateLayer]:
+        exact: dict[GroupedRows, tuple[AggregateRows, Array, Array]] = {}
         for claim in (claim for claim in claims if claim.exact.any()):
             for basis in (basis for basis in claim.bases if basis.kind == kind):
                 _, shown, summed = exact.get(basis.cells, (basis, False, False))
@@ -181,7 +195,7 @@ class Checker:
                 exact[basis.cells] = basis, passed | shown, (passed & bool(claim.sum_of)) | summed
         return {cells: self._layer(*parts) for cells, parts in exact.items()}
 
-    def _layer(self, basis: Basis, exact: Array, summed: Array = None) -> Layer:
+    def _layer(self, basis: AggregateRows, exact: Array, summed: Array = None) -> AggregateLayer:
         summed = np.zeros_like(exact) if summed is None else summed
         cells, table = basis.cells, self._table
         if cells not in self._planes:
@@ -191,7 +205,9 @@ class Checker:
                 [cells.sizes, cells.sizes, cells.reduce(table.mixed_numbers[cells.rows])], "<i8"
             )
             planes = self._store_array(packed(labels, cells.end))
-            self._planes[cells] = Layer((), "rows", planes, b"", totals.tobytes(), b"", bytes(cells.end), {})
+            self._planes[cells] = AggregateLayer(
+                (), "rows", planes, b"", totals.tobytes(), b"", bytes(cells.end), {}
+            )
         if basis.amounts not in self._amounts:
             self._amounts[basis.amounts] = self._store_array(basis.amounts)
         plain = self._planes[cells]
@@ -212,7 +228,7 @@ class Checker:
         return name
 
 
-def _precedence(cells: Cells, claims: Sequence[Claim]) -> Array:
+def _precedence(cells: GroupedRows, claims: Sequence[AggregateCandidate]) -> Array:
     """The persons of each cell. The smallest similar groups of a measure count as equal, so sites lose the same one."""
     persons = cells.persons
     if not any(claim.bases[0].cells is cells for claim in claims if claim.bases and claim.bases[-1].amounts):
@@ -221,7 +237,7 @@ def _precedence(cells: Cells, claims: Sequence[Claim]) -> Array:
     return np.where(is_similar, persons[is_similar].max(), persons)
 
 
-def _cause(verdict: int, without_earlier_answers: int) -> Cause:
-    if verdict == Verdict.FULL:
+def _cause(verdict: int, without_earlier_answers: int) -> InexactCause:
+    if verdict == IsolationVerdict.FULL:
         return "full"
-    return "remainder" if without_earlier_answers == Verdict.ISOLATES else "earlier"
+    return "remainder" if without_earlier_answers == IsolationVerdict.ISOLATES else "earlier"

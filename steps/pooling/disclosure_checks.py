@@ -18,26 +18,26 @@ from comity.protocol.pooling.aggregates import (
     ANSWER_BYTES_MAX,
     FIFTH_EDITION_CAUSES,
     GROUPS_MAX,
-    Answer,
+    Aggregate,
+    AggregateRow,
     Bins,
-    Cause,
     Cell,
     Count,
-    Figure,
-    Group,
-    Plan,
-    QuestionError,
-    Row,
+    GroupExpression,
+    InexactCause,
+    PooledQueryError,
+    QueryPlan,
+    SiteResponse,
     Sum,
-    Withheld,
+    WithheldCell,
 )
 from comity.steps.pooling.bin_runs import bin_runs
 from comity.steps.pooling.count_ranges import on_grid
-from comity.steps.pooling.differencing_check import Basis, Checker, Claim
-from comity.steps.pooling.layers import GROUPS, PERSONS, Array, Cells
+from comity.steps.pooling.differencing_check import AggregateCandidate, AggregateRows, DifferencingChecker
+from comity.steps.pooling.layers import GROUPS, PERSONS, Array, GroupedRows
 from comity.steps.pooling.levels import flag_countable, split_by_value
 from comity.steps.pooling.measures import SOLVABLE_VALUES, Measure, is_dominated
-from comity.steps.pooling.response_history import Memory
+from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import SiteTable
 from comity.steps.tables.duckdb_types import quoted
 
@@ -59,20 +59,20 @@ _FEWER_GROUPS: Final = "Group by fewer keys, use wider bins, or add a filter."
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class ResponseDraft:
     """An answer that may leave once the memory has committed `entry`.
 
     `withheld` has the group, the figure and the reason of all that is not exact. It must stay at the site.
     """
 
-    answer: Answer
+    answer: SiteResponse
     withheld: list[tuple[str, str, str]]
     entry: bytes
 
 
 def draft_answer(
-    table: SiteTable, plan: Plan, least: int, memory: Memory | None, *, let_go: bool = False
-) -> Draft:
+    table: SiteTable, plan: QueryPlan, least: int, memory: ResponseHistory | None, *, let_go: bool = False
+) -> ResponseDraft:
     """Answer a plan. Without a usable memory, counts leave as ranges and other figures stay.
 
     Args:
@@ -83,24 +83,28 @@ def draft_answer(
     """
     for name in (table.terms.person, *plan.columns):
         if name in table.misfits:
-            raise QuestionError(
+            raise PooledQueryError(
                 f"The site cannot provide column {name!r}. Remove it from the query, or query other sites."
             )
     least = max(least, table.terms.least_group)
-    checker, totals = _checker(table, memory, least, let_go=let_go), _Groups(table, table.all_rows)
-    groupings: dict[tuple[str, tuple[Group, ...]], _Grouping] = {}
-    figures: list[_Figures] = []
+    checker, totals = _checker(table, memory, least, let_go=let_go), _GroupRows(table, table.all_rows)
+    groupings: dict[tuple[str, tuple[GroupExpression, ...]], _Grouping] = {}
+    figures: list[_AggregateBuilder] = []
     for part in (plan, *plan.parts):
         if (part.where, part.groups) not in groupings:
             groupings[part.where, part.groups] = _Grouping(table, part, totals, least)
-        figures.append(_Figures(table, part, groupings[part.where, part.groups], totals, least, checker))
+        figures.append(
+            _AggregateBuilder(table, part, groupings[part.where, part.groups], totals, least, checker)
+        )
     if checker is not None:
         checker.settle([claim for part in figures for claim in part.claims.values()])
     rows, *parts = (part.rows() for part in figures)
     no_others = table.terms.zeros and not figures[0].grouping.small
-    answer = Answer(plan, least, rows, no_others, tuple(parts), one_row_each=table.rows == table.persons)
+    answer = SiteResponse(
+        plan, least, rows, no_others, tuple(parts), one_row_each=table.rows == table.persons
+    )
     if len(msgspec.json.encode(answer)) > ANSWER_BYTES_MAX:
-        raise QuestionError(f"The response exceeds {ANSWER_BYTES_MAX:,} bytes. {_FEWER_GROUPS}")
+        raise PooledQueryError(f"The response exceeds {ANSWER_BYTES_MAX:,} bytes. {_FEWER_GROUPS}")
     inexact = map(_inexact_lines, (answer, *map(answer.of_part, range(len(parts)))))
     small_groups = (
         (_group_text(label), "all aggregates", f"withheld: the group has fewer than {least} people")
@@ -110,10 +114,10 @@ def draft_answer(
     withheld = list(islice(chain(*inexact, small_groups), WITHHELD_MAX + 1))
     if len(withheld) > WITHHELD_MAX:
         withheld[WITHHELD_MAX - 1 :] = [("other groups", "other aggregates", "list truncated")]
-    return Draft(answer, withheld, checker.entry() if checker else b"")
+    return ResponseDraft(answer, withheld, checker.entry() if checker else b"")
 
 
-def in_fifth_edition(answer: Answer) -> Answer:
+def in_fifth_edition(answer: SiteResponse) -> SiteResponse:
     """The same answer with only those causes and fields that Comity 0.4 reads."""
 
     def older(cell: Any) -> Any:
@@ -123,37 +127,41 @@ def in_fifth_edition(answer: Answer) -> Answer:
             return cell
         return replace(cell, cause=FIFTH_EDITION_CAUSES.get(cell.cause, cell.cause))
 
-    rows = tuple(Row(row.group, tuple(map(older, row.cells))) for row in answer.rows)
+    rows = tuple(AggregateRow(row.group, tuple(map(older, row.cells))) for row in answer.rows)
     # Only a later release asks for parts.
     return answer if answer.parts else replace(answer, rows=rows, one_row_each=False)
 
 
-def _checker(table: SiteTable, memory: Memory | None, least: int, *, let_go: bool) -> Checker | None:
+def _checker(
+    table: SiteTable, memory: ResponseHistory | None, least: int, *, let_go: bool
+) -> DifferencingChecker | None:
     if memory is None or table.numbering is None:
         return None
     if not memory.has_ledger(table.numbering.memory, table.numbering.ledger):
         return None
-    return None if memory.is_full else Checker(table, table.numbering, memory, least, let_go=let_go)
+    return (
+        None if memory.is_full else DifferencingChecker(table, table.numbering, memory, least, let_go=let_go)
+    )
 
 
-def _listed_only(groups: Cells, is_listed: Array) -> Cells:
+def _listed_only(groups: GroupedRows, is_listed: Array) -> GroupedRows:
     """The listed groups, numbered without gaps."""
     if is_listed[1:].all():
         return groups
     kept, end = groups.where(groups.spread(is_listed)), int(is_listed.sum()) + 1
-    return Cells(
+    return GroupedRows(
         kept.rows, kept.spread(np.cumsum(is_listed).astype(np.min_scalar_type(end))), kept.person, end
     )
 
 
-class _Groups:
+class _GroupRows:
     """Rows in their groups, and those of them that are behind the figures of a column."""
 
-    def __init__(self, table: SiteTable, cells: Cells) -> None:
+    def __init__(self, table: SiteTable, cells: GroupedRows) -> None:
         self._table, self.cells = table, cells
         self._behind = {"": cells}
 
-    def behind(self, column: str) -> Cells:
+    def behind(self, column: str) -> GroupedRows:
         if column not in self._behind:
             cells, is_person = self.cells, column == self._table.terms.person
             self._behind[column] = cells.where(
@@ -165,16 +173,16 @@ class _Groups:
 class _Grouping:
     """The groups of a plan that have enough persons, with their `labels`. `small` are the labels of some others."""
 
-    def __init__(self, table: SiteTable, plan: Plan, totals: _Groups, least: int) -> None:
+    def __init__(self, table: SiteTable, plan: QueryPlan, totals: _GroupRows, least: int) -> None:
         groups, texts = table.grouped(plan)
         is_listed = groups.persons >= least
         listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
         if len(listed) > GROUPS_MAX:
-            raise QuestionError(f"The response has more than {GROUPS_MAX:,} groups. {_FEWER_GROUPS}")
+            raise PooledQueryError(f"The response has more than {GROUPS_MAX:,} groups. {_FEWER_GROUPS}")
         self.groups = (
             totals
             if groups is totals.cells and len(listed)
-            else _Groups(table, _listed_only(groups, is_listed))
+            else _GroupRows(table, _listed_only(groups, is_listed))
         )
         self.labels, self.small = (
             _labels(groups, texts, listed),
@@ -182,7 +190,7 @@ class _Grouping:
         )
 
 
-class _Figures:
+class _AggregateBuilder:
     """The cells of each figure of a plan, by the numbers of the listed groups.
 
     A cell is withheld until it has passed the thresholds here, and its claim has passed the rule against subtraction.
@@ -191,19 +199,19 @@ class _Figures:
     def __init__(
         self,
         table: SiteTable,
-        plan: Plan,
+        plan: QueryPlan,
         grouping: _Grouping,
-        totals: _Groups,
+        totals: _GroupRows,
         least: int,
-        checker: Checker | None,
+        checker: DifferencingChecker | None,
     ) -> None:
         self._table, self._plan, self.grouping, self._totals = table, plan, grouping, totals
         self._groups = grouping.groups
         self._least, self._checker = least, checker
-        self._cells: dict[Figure, list[Cell]] = {
-            figure: [Withheld("threshold")] * self._groups.cells.end for figure in plan.figures
+        self._cells: dict[Aggregate, list[Cell]] = {
+            figure: [WithheldCell("threshold")] * self._groups.cells.end for figure in plan.figures
         }
-        self.claims: dict[Figure, Claim] = {}
+        self.claims: dict[Aggregate, AggregateCandidate] = {}
         for figure in plan.figures:
             behind = self._groups.behind(figure.column)
             passes = behind.persons >= least
@@ -218,10 +226,10 @@ class _Figures:
         if checker is not None:
             self._refuse_solving_groups(checker)
             for figure in (figure for figure in plan.figures if figure.kind == "squares"):
-                if of_sum := self.claims.get(Figure("sum", figure.column)):
+                if of_sum := self.claims.get(Aggregate("sum", figure.column)):
                     self.claims[figure] = self._claim_squares(table.measures[figure.column], of_sum.exact)
 
-    def rows(self) -> tuple[Row, ...]:
+    def rows(self) -> tuple[AggregateRow, ...]:
         """The rows of the answer, once the claims are settled."""
         for figure, claim in self.claims.items():
             behind = self._groups.behind(figure.column)
@@ -241,49 +249,54 @@ class _Figures:
             for cell, runs in bin_runs(measure, leaving, self._least).items():
                 self._cells[figure][cell] = runs
         return tuple(
-            Row(label, tuple(self._cells[figure][cell] for figure in self._plan.figures))
+            AggregateRow(label, tuple(self._cells[figure][cell] for figure in self._plan.figures))
             for cell, label in enumerate(self.grouping.labels, 1)
         )
 
-    def _set(self, figure: Figure, is_chosen: Array, content: Cell) -> None:
+    def _set(self, figure: Aggregate, is_chosen: Array, content: Cell) -> None:
         for cell in _numbers(is_chosen):
             self._cells[figure][cell] = content
 
-    def _withhold(self, figure: Figure, is_chosen: Array, cause: Cause) -> None:
+    def _withhold(self, figure: Aggregate, is_chosen: Array, cause: InexactCause) -> None:
         """Squares never leave without their sum."""
-        self._set(figure, is_chosen, Withheld(cause))
-        if figure.kind == "sum" and Figure("squares", figure.column) in self._cells:
-            self._set(Figure("squares", figure.column), is_chosen, Withheld(cause))
+        self._set(figure, is_chosen, WithheldCell(cause))
+        if figure.kind == "sum" and Aggregate("squares", figure.column) in self._cells:
+            self._set(Aggregate("squares", figure.column), is_chosen, WithheldCell(cause))
 
-    def _zero(self, figure: Figure) -> Cell:
+    def _zero(self, figure: Aggregate) -> Cell:
         column = self._table.terms.column(figure.column)
         if column and figure.kind == "bins":
             return Bins(((len(column.edges), _count(0, 0)),))
         return _count(0, 0) if figure.kind in _COUNTS else Sum("0", "0")
 
-    def _counts(self, figure: Figure) -> list[int]:
+    def _counts(self, figure: Aggregate) -> list[int]:
         behind = self._groups.behind(figure.column)
         counts: list[int] = (behind.persons if figure.kind == "persons" else behind.sizes).tolist()
         return counts
 
-    def _without_memory(self, figure: Figure, passes: Array) -> None:
+    def _without_memory(self, figure: Aggregate, passes: Array) -> None:
         if figure.kind not in _COUNTS:
-            self._set(figure, passes, Withheld("memory"))
+            self._set(figure, passes, WithheldCell("memory"))
             return
         counts = self._counts(figure)
         for cell in _numbers(passes):
             self._cells[figure][cell] = _count(*on_grid(counts[cell], self._least, self._least, "memory"))
 
-    def _claim(self, figure: Figure, passes: Array) -> Claim:
+    def _claim(self, figure: Aggregate, passes: Array) -> AggregateCandidate:
         """A figure passes with its group, and then in its own span. A count of a key's values is a group itself."""
         behind, all_rows = self._groups.behind(figure.column), self._totals.cells
-        group, measure = Basis(GROUPS, self._groups.cells, all_rows), self._table.measures.get(figure.column)
+        group, measure = (
+            AggregateRows(GROUPS, self._groups.cells, all_rows),
+            self._table.measures.get(figure.column),
+        )
         if figure.kind == "persons":
-            return Claim([group, Basis(PERSONS, behind, all_rows)], passes)
+            return AggregateCandidate([group, AggregateRows(PERSONS, behind, all_rows)], passes)
         if measure is None:
-            return Claim([Basis(GROUPS, behind, all_rows)], passes)
+            return AggregateCandidate([AggregateRows(GROUPS, behind, all_rows)], passes)
         total = self._totals.behind(figure.column)
-        claim = Claim([group, Basis(measure.kind("sum"), behind, total, measure.hashes)], passes)
+        claim = AggregateCandidate(
+            [group, AggregateRows(measure.kind("sum"), behind, total, measure.hashes)], passes
+        )
         if figure.kind != "sum":
             return claim
         claim.sum_of = figure.column, claim.bases[-1]
@@ -292,27 +305,27 @@ class _Figures:
             # The sum and variance of codes follow from the count of each code, so those counts have to pass.
             levels = split_by_value(measure, behind)
             is_telling |= levels.flag_rare(self._least)
-            claim.bases.insert(1, Basis(GROUPS, levels.cells, all_rows, parent=levels.parent))
+            claim.bases.insert(1, AggregateRows(GROUPS, levels.cells, all_rows, parent=levels.parent))
         if measure.is_unusual is not None:
             unusual, of_all = (cells.where(measure.is_unusual[cells.rows]) for cells in (behind, total))
             is_telling |= (unusual.sizes > 0) & (unusual.persons < self._least)
-            claim.bases.append(Basis(measure.kind("unusual"), unusual, of_all, measure.hashes))
+            claim.bases.append(AggregateRows(measure.kind("unusual"), unusual, of_all, measure.hashes))
         self._withhold(figure, passes & is_telling, "values")
         claim.exact &= ~is_telling
         return claim
 
-    def _claim_squares(self, measure: Measure, passes: Array) -> Claim:
+    def _claim_squares(self, measure: Measure, passes: Array) -> AggregateCandidate:
         """Return the checks that squares need in addition to those of their sum."""
         behind, total = (groups.behind(measure.column.name) for groups in (self._groups, self._totals))
-        claim = Claim([], passes & ~flag_countable(measure, behind, self._least))
+        claim = AggregateCandidate([], passes & ~flag_countable(measure, behind, self._least))
         if len(measure.frequencies) <= SOLVABLE_VALUES and not measure.is_category:
             levels = split_by_value(measure, behind)
             claim.bases.append(
-                Basis(measure.kind("levels"), levels.cells, total, measure.hashes, levels.parent)
+                AggregateRows(measure.kind("levels"), levels.cells, total, measure.hashes, levels.parent)
             )
         return claim
 
-    def _refuse_solving_groups(self, checker: Checker) -> None:
+    def _refuse_solving_groups(self, checker: DifferencingChecker) -> None:
         for measure in filter(None, map(self._table.measures.get, self._plan.columns)):
             if self.claims and self._is_selected_by(measure) and measure.is_category:
                 is_solving = checker.flag_solving_groups(measure, self._groups.cells)
@@ -323,7 +336,7 @@ class _Figures:
         expressions = (self._plan.where, *(group.sql for group in self._plan.groups))
         return any(quoted(measure.column.name) in sql for sql in expressions)
 
-    def _has_telling_values(self, measure: Measure, behind: Cells) -> Array:
+    def _has_telling_values(self, measure: Measure, behind: GroupedRows) -> Array:
         if measure.has_two_values:
             return np.ones(behind.end, bool)
         is_telling = is_dominated(behind, measure.values[behind.rows], zeros=self._table.terms.zeros)
@@ -331,7 +344,7 @@ class _Figures:
             is_telling |= flag_countable(measure, behind, self._least)
         return is_telling
 
-    def _add_counts(self, figure: Figure, claim: Claim) -> None:
+    def _add_counts(self, figure: Aggregate, claim: AggregateCandidate) -> None:
         counts = self._counts(figure)
         for cell in _numbers(claim.exact):
             self._cells[figure][cell] = _count(counts[cell], counts[cell])
@@ -339,15 +352,15 @@ class _Figures:
             for cell, bounds in self._checker.ranges(claim).items():
                 self._cells[figure][cell] = _count(*bounds)
 
-    def _add_sums(self, figure: Figure, behind: Cells, leaves: Array) -> None:
+    def _add_sums(self, figure: Aggregate, behind: GroupedRows, leaves: Array) -> None:
         measure = self._table.measures[figure.column]
         totals = measure.totals(behind)
         for cell in _numbers(leaves):
             self._cells[figure][cell] = Sum(measure.total_text(totals[cell]), str(behind.sizes[cell]))
-        if (of_squares := Figure("squares", figure.column)) in self._cells:
+        if (of_squares := Aggregate("squares", figure.column)) in self._cells:
             squares = measure.squared_deviations(behind, totals)
             is_spread = leaves & ~is_dominated(behind, squares, zeros=self._table.terms.zeros)
-            self._set(of_squares, leaves, Withheld("values"))
+            self._set(of_squares, leaves, WithheldCell("values"))
             texts = measure.squares_texts(behind, squares)
             for cell in _numbers(is_spread & self.claims[of_squares].exact):
                 self._cells[of_squares][cell] = Sum(texts[cell], str(behind.sizes[cell]))
@@ -358,11 +371,11 @@ def _numbers(is_chosen: Array) -> list[int]:
     return numbers
 
 
-def _count(low: int, high: int | None, cause: Cause = "") -> Count:
+def _count(low: int, high: int | None, cause: InexactCause = "") -> Count:
     return Count(str(low), None if high is None else str(high), cause)
 
 
-def _labels(groups: Cells, texts: list[Any], cells: Array) -> list[tuple[str | None, ...]]:
+def _labels(groups: GroupedRows, texts: list[Any], cells: Array) -> list[tuple[str | None, ...]]:
     parts = [part.take(groups.rows[groups.bounds[cells]]).to_pylist() for part in texts]
     return [tuple(part[place] for part in parts) for place in range(len(cells))]
 
@@ -371,10 +384,10 @@ def _group_text(label: tuple[str | None, ...]) -> str:
     return ", ".join("missing" if text is None else text for text in label) or "all rows"
 
 
-def _inexact_lines(answer: Answer) -> Iterator[tuple[str, str, str]]:
+def _inexact_lines(answer: SiteResponse) -> Iterator[tuple[str, str, str]]:
     for row in answer.rows:
         for figure, cell in zip(answer.plan.figures, row.cells, strict=True):
-            if isinstance(cell, Count | Withheld) and cell.cause:
+            if isinstance(cell, Count | WithheldCell) and cell.cause:
                 name = f"{figure.kind} of {figure.column}" if figure.column else figure.kind
                 fate = "reported as a range" if isinstance(cell, Count) else "withheld"
                 yield _group_text(row.group), name, f"{fate}: {_REASONS[cell.cause]}"

@@ -19,9 +19,9 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import Final
 
-from comity.protocol.pooling.aggregates import Group, QuestionError
-from comity.protocol.pooling.terms import Column, ColumnType, Terms
-from comity.steps.pooling.sql_tree import COMPARISONS, NULL, NUMBER, TRUE, Node
+from comity.protocol.pooling.aggregates import GroupExpression, PooledQueryError
+from comity.protocol.pooling.terms import Column, ColumnType, TableTerms
+from comity.steps.pooling.sql_tree import COMPARISONS, NULL, NUMBER, TRUE, SqlNode
 from comity.steps.tables.duckdb_types import literal, quoted
 
 _NAMED_MAX: Final = 12
@@ -57,129 +57,138 @@ def suggestion(name: str, known: Sequence[str]) -> str:
     return f"Available: {', '.join(known[:_NAMED_MAX]) or 'none'}{more}."
 
 
-def key_or_measure(terms: Terms, name: str) -> Column:
+def key_or_measure(terms: TableTerms, name: str) -> Column:
     """The key or measure with a resolved name. Raises: QuestionError: it is the person's column."""
     if column := terms.column(name):
         return column
-    raise QuestionError(
+    raise PooledQueryError(
         f"{name} identifies individuals, so it can only be counted. Use count(DISTINCT {name}) to count"
         " people, or count(*) to count rows."
     )
 
 
-def group_of(node: Node, terms: Terms) -> Group:
-    return _Key(node, terms, "GROUP BY expression", "Group by each key separately.").value(node)
+def group_of(node: SqlNode, terms: TableTerms) -> GroupExpression:
+    return _ColumnExpressionCompiler(
+        node, terms, "GROUP BY expression", "Group by each key separately."
+    ).value(node)
 
 
-def where_of(node: Node, terms: Terms) -> str:
+def where_of(node: SqlNode, terms: TableTerms) -> str:
     """The filter, which is empty if all rows count."""
     instead = (
         "Compare each key with constants, and combine conditions on different keys with AND. Instead of OR,"
         " group by both keys."
     )
-    return " AND ".join(_Key(part, terms, "condition", instead).condition(part) for part in _conjuncts(node))
+    return " AND ".join(
+        _ColumnExpressionCompiler(part, terms, "condition", instead).condition(part)
+        for part in _conjuncts(node)
+    )
 
 
-def _conjuncts(node: Node) -> Iterator[Node]:
+def _conjuncts(node: SqlNode) -> Iterator[SqlNode]:
     if node.kind == "AND":
         yield from (inner for part in node.parts for inner in _conjuncts(part))
-    elif node not in (TRUE, Node("=", (Node("number", text="1"),) * 2)):
+    elif node not in (TRUE, SqlNode("=", (SqlNode("number", text="1"),) * 2)):
         yield node
 
 
-class _Key:
+class _ColumnExpressionCompiler:
     """Writes expressions over the one key or measure that a node has."""
 
-    def __init__(self, node: Node, terms: Terms, what: str, instead: str) -> None:
+    def __init__(self, node: SqlNode, terms: TableTerms, what: str, instead: str) -> None:
         columns = [key_or_measure(terms, name) for name in node.texts("column")]
         if len(columns) != 1:
             names = " and ".join(column.name for column in columns[:_NAMED_MAX]) or "none"
-            raise QuestionError(
+            raise PooledQueryError(
                 f"Each {what} must reference exactly one key or measure (a column that the table definition"
                 f" allows you to group by or aggregate), but this one references {names}. {instead}"
             )
         self._column, self._sql = columns[0], quoted(columns[0].name)
 
-    def _refusal(self) -> QuestionError:
+    def _refusal(self) -> PooledQueryError:
         name, edges = self._column.name, self._column.cutoffs
         if not self._column.key:
             instead = "add `edges` to its definition"
             if edges:
                 instead = f"compare it with {' or '.join(edges)} using >= or <"
-            return QuestionError(
+            return PooledQueryError(
                 f"{name} is a measure, so its individual values cannot be used for grouping or filtering."
                 f" Use {name} IS NOT NULL, or {instead}."
             )
-        return QuestionError(
+        return PooledQueryError(
             f"Sites do not support this expression on {name}. Use {name},"
             f" {_BINS[self._column.type].format(name)}, or a CASE expression that compares it with"
             " constants."
         )
 
-    def value(self, node: Node) -> Group:
+    def value(self, node: SqlNode) -> GroupExpression:
         match node:
-            case Node("column") if not self._column.key:
+            case SqlNode("column") if not self._column.key:
                 raise self._refusal()
-            case Node("column"):
-                return Group(self._sql, self._column.type)
-            case Node(kind) if kind in _CONDITIONS:
-                return Group(f"({self.condition(node)})", "boolean")
-            case Node("case", parts):
+            case SqlNode("column"):
+                return GroupExpression(self._sql, self._column.type)
+            case SqlNode(kind) if kind in _CONDITIONS:
+                return GroupExpression(f"({self.condition(node)})", "boolean")
+            case SqlNode("case", parts):
                 values, result = self._case_values([*parts[1::2], parts[-1]])
                 pairs = zip(parts[:-1:2], values, strict=False)
                 branches = " ".join(f"WHEN {self.condition(test)} THEN {value}" for test, value in pairs)
-                return Group(f"CASE {branches} ELSE {values[-1]} END", result)
-            case Node("call", (_, _), "coalesce"):
+                return GroupExpression(f"CASE {branches} ELSE {values[-1]} END", result)
+            case SqlNode("call", (_, _), "coalesce"):
                 values, result = self._case_values(node.parts)
-                return Group(f"coalesce({', '.join(values)})", result)
-            case Node("cast", (operand,), target):
+                return GroupExpression(f"coalesce({', '.join(values)})", result)
+            case SqlNode("cast", (operand,), target):
                 return self._cast(self.value(operand), target)
-            case Node("call", (Node("column"), length), "left") if self._column.type == "text":
-                return Group(f"left({self._sql}, {self._width(length, '[0-9]{1,3}')})", "text")
-            case Node("call", _, name) if name != "floor":
+            case SqlNode("call", (SqlNode("column"), length), "left") if self._column.type == "text":
+                return GroupExpression(f"left({self._sql}, {self._width(length, '[0-9]{1,3}')})", "text")
+            case SqlNode("call", _, name) if name != "floor":
                 return self._period(node)
             case _:
                 return self._bins(node)
 
-    def _cast(self, operand: Group, target: str) -> Group:
+    def _cast(self, operand: GroupExpression, target: str) -> GroupExpression:
         match operand.type, target:
             case ("date", "DATE") | ("text", "TEXT" | "VARCHAR") | ("integer", "INT" | "BIGINT"):
                 return operand
             case "float" | "decimal" | "boolean", "INT" | "BIGINT":
-                return Group(f"TRY_CAST({operand.sql} AS BIGINT)", "integer")
+                return GroupExpression(f"TRY_CAST({operand.sql} AS BIGINT)", "integer")
             case "integer" | "boolean", "TEXT" | "VARCHAR":
-                return Group(f"CAST({operand.sql} AS VARCHAR)", "text")
+                return GroupExpression(f"CAST({operand.sql} AS VARCHAR)", "text")
             case _:
                 raise self._refusal()
 
-    def _period(self, node: Node) -> Group:
+    def _period(self, node: SqlNode) -> GroupExpression:
         if self._column.type != "date":
             raise self._refusal()
         day = self._sql
         guard = f"CASE WHEN {day} BETWEEN DATE '0001-01-01' AND DATE '9999-12-31' THEN"
         match node.text, node.parts:
-            case "year" | "quarter" | "month", (Node("column"),):
-                return Group(f"{node.text}({day})", "integer")
-            case "date_trunc", (Node("string", _, unit), Node("column")) if unit.lower() in _FIRST_MONTH:
-                return Group(
+            case "year" | "quarter" | "month", (SqlNode("column"),):
+                return GroupExpression(f"{node.text}({day})", "integer")
+            case "date_trunc", (SqlNode("string", _, unit), SqlNode("column")) if (
+                unit.lower() in _FIRST_MONTH
+            ):
+                return GroupExpression(
                     f"{guard} make_date(year({day}), {_FIRST_MONTH[unit.lower()].format(day)}, 1) END", "date"
                 )
-            case "strftime", (Node("column"), Node("string", _, "%Y" | "%Y-%m" | "%m" as form)):
-                return Group(f"{guard} strftime({day}, '{form}') END", "text")
+            case "strftime", (SqlNode("column"), SqlNode("string", _, "%Y" | "%Y-%m" | "%m" as form)):
+                return GroupExpression(f"{guard} strftime({day}, '{form}') END", "text")
             case _:
                 raise self._refusal()
 
-    def _bins(self, node: Node, factor: Node | None = None) -> Group:
+    def _bins(self, node: SqlNode, factor: SqlNode | None = None) -> GroupExpression:
         """A quotient, which may be multiplied by its own divisor."""
         operands = node, factor
         match operands:
-            case Node("*", (Node("number") as width, quotient) | (quotient, width)), None:
+            case SqlNode("*", (SqlNode("number") as width, quotient) | (quotient, width)), None:
                 return self._bins(quotient, width)
-            case Node("cast", (quotient,), "INT" | "BIGINT"), Node(_, _, digits) if digits.isdecimal():
+            case SqlNode("cast", (quotient,), "INT" | "BIGINT"), SqlNode(_, _, digits) if digits.isdecimal():
                 return self._cast(self._bins(quotient, factor), "BIGINT")
-            case Node("call", (Node("column") as operand,), "floor"), None:
-                width = Node("number", text="1")
-            case Node("//", (operand, width)) | Node("call", (Node("/", (operand, width)),), "floor"), _:
+            case SqlNode("call", (SqlNode("column") as operand,), "floor"), None:
+                width = SqlNode("number", text="1")
+            case SqlNode("//", (operand, width)) | SqlNode(
+                "call", (SqlNode("/", (operand, width)),), "floor"
+            ), _:
                 pass
             case _:
                 raise self._refusal()
@@ -191,16 +200,16 @@ class _Key:
             raise self._refusal()
         scaled = f" * {divisor}" if factor is not None else ""
         if is_whole:
-            return Group(f"({dividend.sql} // {divisor}{scaled})", "integer")
-        return Group(f"(floor(CAST({dividend.sql} AS DOUBLE) / {divisor}){scaled})", "float")
+            return GroupExpression(f"({dividend.sql} // {divisor}{scaled})", "integer")
+        return GroupExpression(f"(floor(CAST({dividend.sql} AS DOUBLE) / {divisor}){scaled})", "float")
 
-    def _width(self, node: Node, form: str) -> str:
+    def _width(self, node: SqlNode, form: str) -> str:
         is_positive = node.kind == "number" and re.fullmatch(form, node.text) and Decimal(node.text) > 0
         if not is_positive:
             raise self._refusal()
         return _number(node.text)
 
-    def _case_values(self, nodes: Sequence[Node]) -> tuple[list[str], ColumnType]:
+    def _case_values(self, nodes: Sequence[SqlNode]) -> tuple[list[str], ColumnType]:
         """The values of a CASE, in one type."""
         values = {node: self._case_value(node) for node in nodes if node != NULL}
         types: set[ColumnType] = {
@@ -209,7 +218,7 @@ class _Key:
         if "float" in types:
             types.discard("integer")
         if len(types) != 1:
-            raise QuestionError(
+            raise PooledQueryError(
                 f"All result values in the expression on {self._column.name} must have the same type. Use"
                 " only strings or only numbers."
             )
@@ -217,53 +226,53 @@ class _Key:
         form = {"float": "CAST({} AS DOUBLE)", "integer": "CAST({} AS BIGINT)"}.get(result, "{}")
         return [form.format(values[node].sql) if node in values else "NULL" for node in nodes], result
 
-    def _case_value(self, node: Node) -> Group:
+    def _case_value(self, node: SqlNode) -> GroupExpression:
         if node.texts("column"):
             return self.value(node)
         types: dict[str, ColumnType] = {"string": "text", "boolean": "boolean", "cast": "date"}
         result = types.get(node.kind, "integer" if node.text.lstrip("-").isdecimal() else "float")
-        return Group(_in_sql(self._constant(node, result), result), result)
+        return GroupExpression(_in_sql(self._constant(node, result), result), result)
 
-    def condition(self, node: Node) -> str:
+    def condition(self, node: SqlNode) -> str:
         match node:
-            case Node("AND" | "OR", parts):
+            case SqlNode("AND" | "OR", parts):
                 return f"({f' {node.kind} '.join(map(self.condition, parts))})"
-            case Node("NOT", (operand,)):
+            case SqlNode("NOT", (operand,)):
                 return f"NOT ({self.condition(operand)})"
-            case Node("IS", (Node("column"), Node("null"))):
+            case SqlNode("IS", (SqlNode("column"), SqlNode("null"))):
                 return f"{self._sql} IS NULL"
-            case Node("IS", (operand, Node("null"))):
+            case SqlNode("IS", (operand, SqlNode("null"))):
                 return f"{self.value(operand).sql} IS NULL"
-            case Node("IS", (operand, Node("boolean", _, truth))):
+            case SqlNode("IS", (operand, SqlNode("boolean", _, truth))):
                 return f"({self.condition(operand)}) IS {truth}"
-            case Node("IS"):
+            case SqlNode("IS"):
                 raise self._refusal()
-            case Node("LIKE", (operand, pattern)):
+            case SqlNode("LIKE", (operand, pattern)):
                 return self._prefix(self.value(operand), pattern)
-            case Node("IN" | "BETWEEN", parts):
+            case SqlNode("IN" | "BETWEEN", parts):
                 return self._comparison(node.kind, *parts)
-            case Node(kind, (left, right)) if kind in COMPARISONS.values():
+            case SqlNode(kind, (left, right)) if kind in COMPARISONS.values():
                 if left.texts("column"):
                     return self._comparison(kind, left, right)
                 return self._comparison(_MIRRORED.get(kind, kind), right, left)
             case _:
                 value = self.value(node)
         if value.type != "boolean":
-            raise QuestionError(f"{self._column.name} is not a boolean. Compare it with a constant.")
+            raise PooledQueryError(f"{self._column.name} is not a boolean. Compare it with a constant.")
         return value.sql
 
-    def _prefix(self, operand: Group, pattern: Node) -> str:
+    def _prefix(self, operand: GroupExpression, pattern: SqlNode) -> str:
         prefix = self._constant(pattern, "text")
         if operand.type != "text":
             raise self._refusal()
         if not re.fullmatch("[^%_]+%", prefix):
-            raise QuestionError(
+            raise PooledQueryError(
                 "LIKE supports only prefix patterns, such as LIKE 'I2%'. For anything else, list the values"
                 " with IN."
             )
         return f"starts_with({operand.sql}, {literal(prefix[:-1])})"
 
-    def _comparison(self, operator: str, subject: Node, *others: Node) -> str:
+    def _comparison(self, operator: str, subject: SqlNode, *others: SqlNode) -> str:
         if subject.kind == "column" and not self._column.key:
             return self._at_edge(operator, others[0])
         value = self.value(subject)
@@ -274,7 +283,7 @@ class _Key:
         listed = f"({', '.join(constants)})" if operator == "IN" else " AND ".join(constants)
         return f"{value.sql} {operator} {listed}"
 
-    def _at_edge(self, operator: str, constant: Node) -> str:
+    def _at_edge(self, operator: str, constant: SqlNode) -> str:
         """A comparison of a measure. Its SQL has the terms' own text of the edge."""
         value: Fraction = Fraction(self._constant(constant, self._column.type))
         if self._column.type == "integer" and operator in _NEXT_INTEGER:
@@ -293,30 +302,30 @@ class _Key:
             return
         for text in texts:
             if text not in listed:
-                raise QuestionError(
+                raise PooledQueryError(
                     f"{text!r:.80} is not a valid value for {column.name}. {suggestion(text, column.values)}"
                 )
 
-    def _constant(self, node: Node, wanted: ColumnType) -> str:
+    def _constant(self, node: SqlNode, wanted: ColumnType) -> str:
         match wanted, node:
-            case _, Node("null"):
-                raise QuestionError(
+            case _, SqlNode("null"):
+                raise PooledQueryError(
                     f"A comparison with NULL is never true. Use {self._column.name} IS NULL instead."
                 )
-            case "text", Node("string", _, text):
+            case "text", SqlNode("string", _, text):
                 return text
-            case "boolean", Node("boolean" | "string" | "number", _, text) if text.lower() in _BOOLEANS:
+            case "boolean", SqlNode("boolean" | "string" | "number", _, text) if text.lower() in _BOOLEANS:
                 return _BOOLEANS[text.lower()]
-            case "date", Node("string", _, text) | Node("cast", (Node("string", _, text),), "DATE"):
+            case "date", SqlNode("string", _, text) | SqlNode("cast", (SqlNode("string", _, text),), "DATE"):
                 with suppress(ValueError):
                     return date.fromisoformat(text).isoformat()
-            case "integer" | "decimal" | "float", Node("number" | "string", _, text):
+            case "integer" | "decimal" | "float", SqlNode("number" | "string", _, text):
                 if NUMBER.fullmatch(number := _number(text)):
                     return number
             case _:
                 pass
         instead = _CONSTANTS.get(wanted, "a number with at most 18 digits")
-        raise QuestionError(
+        raise PooledQueryError(
             f"A constant compared with {self._column.name} is not valid for that column. Use {instead}."
         )
 

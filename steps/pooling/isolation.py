@@ -20,18 +20,18 @@ SCALINGS: Final = 4
 _SCALE_MIN: Final = 0.01
 
 
-class _Holdings(NamedTuple):
+class _PersonAtomPairs(NamedTuple):
     """Each person with each atom in which it has coordinates, and their number. Person 0 is first."""
 
     person: Array
     atom: Array
     size: Array
 
-    def where(self, wanted: Array) -> _Holdings:
-        return _Holdings(self.person[wanted], self.atom[wanted], self.size[wanted])
+    def where(self, wanted: Array) -> _PersonAtomPairs:
+        return _PersonAtomPairs(self.person[wanted], self.atom[wanted], self.size[wanted])
 
 
-class Isolation:
+class IsolationCheck:
     """The persons in the rare atoms of some coordinates. Person 0 stands for all rows without an id."""
 
     def __init__(self, atom: Array, person: Array, atoms: int, least: int) -> None:
@@ -40,7 +40,7 @@ class Isolation:
         may_be_rare = np.bincount(atom[person > 0], minlength=atoms) <= reach
         chosen = may_be_rare[atom]
         pairs, sizes = np.unique(person[chosen].astype(np.int64) << 32 | atom[chosen], return_counts=True)
-        holdings = _Holdings(pairs >> 32, pairs & 0xFFFFFFFF, sizes)
+        holdings = _PersonAtomPairs(pairs >> 32, pairs & 0xFFFFFFFF, sizes)
         persons = np.bincount(holdings.atom[holdings.person > 0], minlength=atoms)
         self._is_common = ~may_be_rare | (persons >= least)
         self._holdings = holdings.where(~self._is_common[holdings.atom])
@@ -70,7 +70,7 @@ class Isolation:
         persons, traces, _ = _traces(self._rare(merged), diagonal)
         return persons[np.argsort(-traces, kind="stable")]
 
-    def _rare(self, merged: Array) -> _Holdings:
+    def _rare(self, merged: Array) -> _PersonAtomPairs:
         holdings = self._holdings
         identified = holdings.where(holdings.person > 0)
         atoms, _ = distinct_pairs(merged[identified.atom], identified.person)
@@ -78,12 +78,12 @@ class Isolation:
         is_rare[merged[self._is_common]] = False
         return holdings.where(is_rare[merged[holdings.atom]])
 
-    def _trace_bound(self, holdings: _Holdings, diagonal: Array) -> float:
+    def _trace_bound(self, holdings: _PersonAtomPairs, diagonal: Array) -> float:
         persons, traces, _ = _traces(holdings, diagonal)
         return float(traces[persons == 0].sum() + _largest(traces[persons > 0], self._least - 1))
 
     def _circle_bounds(
-        self, rare: _Holdings, diagonal: Array, projection: Callable[[Array], Array], rows: int
+        self, rare: _PersonAtomPairs, diagonal: Array, projection: Callable[[Array], Array], rows: int
     ) -> Iterator[float]:
         """Gershgorin's bounds on the heaviest persons. Each other person adds at most the largest other trace.
 
@@ -124,7 +124,7 @@ class Isolation:
         return circles
 
 
-def _traces(holdings: _Holdings, diagonal: Array) -> tuple[Array, Array, Array]:
+def _traces(holdings: _PersonAtomPairs, diagonal: Array) -> tuple[Array, Array, Array]:
     """The persons, the sum of their diagonal entries, and the number of their atoms."""
     starts = starts_of(holdings.person)
     traces = np.add.reduceat(diagonal[holdings.atom] * holdings.size, starts)

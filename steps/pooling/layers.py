@@ -9,13 +9,13 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from comity.protocol.pooling.aggregates import Cause
+from comity.protocol.pooling.aggregates import InexactCause
 
 np: Any = importlib.import_module("numpy")
 Array: TypeAlias = Any
 """An array of numpy."""
 Unit: TypeAlias = Literal["rows", "persons", "values"]
-Range: TypeAlias = tuple[int, int | None, Cause]
+CountRange: TypeAlias = tuple[int, int | None, InexactCause]
 _SUM_FAMILY: Final = "sum of"
 _BINS_FAMILY: Final = "bins of"
 """Prefixes of family names. They are identifiers stored in the memory, not messages, so they must never change."""
@@ -24,13 +24,13 @@ COUNTS: Final = "counts"
 _PIECE: Final = 16_384
 
 
-class Kind(NamedTuple):
+class AggregateKind(NamedTuple):
     """The figures that share a span. A measure has a family for each name under which the memory knows it."""
 
     families: tuple[str, ...]
     unit: Unit
 
-    def includes(self, layer: Layer) -> bool:
+    def includes(self, layer: AggregateLayer) -> bool:
         """A count of persons is also a figure of its group. Comity 0.4 has left layers with several kinds' families."""
         if self.unit != "values":
             return layer.families == self.families and self.unit in ("rows", layer.unit)
@@ -39,8 +39,8 @@ class Kind(NamedTuple):
         return not {*self.families, *of_bins}.isdisjoint(layer.families)
 
 
-GROUPS: Final = Kind((COUNTS,), "rows")
-PERSONS: Final = Kind((COUNTS,), "persons")
+GROUPS: Final = AggregateKind((COUNTS,), "rows")
+PERSONS: Final = AggregateKind((COUNTS,), "persons")
 
 
 def mixed(numbers: Array) -> Array:
@@ -77,7 +77,7 @@ def distinct_pairs(cells: Array, persons: Array) -> tuple[Array, Array]:
 
 
 @dataclass(frozen=True, eq=False)
-class Cells:
+class GroupedRows:
     """Rows of a table with their cell and their person, ordered by both.
 
     Cells are numbered from 1 and below `end`. Person 0 stands for all rows without an id, and never counts.
@@ -89,16 +89,16 @@ class Cells:
     end: int
 
     @classmethod
-    def ordered(cls, rows: Array, cell: Array, person: Array, end: int) -> Cells:
+    def ordered(cls, rows: Array, cell: Array, person: Array, end: int) -> GroupedRows:
         """Order rows by their cells. The rows of each cell are already ordered by person."""
         cell = cell.astype(np.min_scalar_type(end))
         order = np.argsort(cell, kind="stable")
         return cls(rows[order], cell[order], person[order], end)
 
-    def where(self, wanted: Array) -> Cells:
+    def where(self, wanted: Array) -> GroupedRows:
         if wanted.all():
             return self
-        return Cells(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
+        return GroupedRows(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
 
     def spread(self, by_cell: Array) -> Array:
         """For each row, the value of its cell."""
@@ -123,13 +123,13 @@ class Cells:
         return starts_of(self.cell, self.person)
 
     @cached_property
-    def by_person(self) -> Cells:
+    def by_person(self) -> GroupedRows:
         """One row of each person in each cell."""
         starts = self.person_starts
-        return Cells(self.rows[starts], self.cell[starts], self.person[starts], self.end)
+        return GroupedRows(self.rows[starts], self.cell[starts], self.person[starts], self.end)
 
     @cached_property
-    def identified(self) -> Cells:
+    def identified(self) -> GroupedRows:
         return self.by_person.where(self.by_person.person > 0)
 
     @property
@@ -137,7 +137,7 @@ class Cells:
         return self.identified.sizes
 
 
-class Layer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
+class AggregateLayer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     """A figure as the memory keeps it. Cell 0 holds all rows that are not behind the figure.
 
     Attributes:
@@ -159,7 +159,7 @@ class Layer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     totals: bytes
     sampled: bytes
     shown: bytes
-    ranges: dict[int, Range]
+    ranges: dict[int, CountRange]
     summed: bytes = b""
 
     @property

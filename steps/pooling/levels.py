@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from comity.steps.pooling.layers import Array, Cells, np, ranks_in
+from comity.steps.pooling.layers import Array, GroupedRows, np, ranks_in
 from comity.steps.pooling.measures import CODES_MAX, SOLVABLE_VALUES, Measure
 from comity.steps.tables.pandas_types import pd
 
@@ -12,10 +12,10 @@ _PREVIEW_ROWS: Final = 64
 """A group's first rows usually show that it has many values, which saves splitting the whole group."""
 
 
-class Levels(NamedTuple):
+class ValueSubgroups(NamedTuple):
     """One cell per group and value. `parent` maps each cell to its group, and groups are numbered below `end`."""
 
-    cells: Cells
+    cells: GroupedRows
     parent: Array
     end: int
 
@@ -27,18 +27,18 @@ class Levels(NamedTuple):
         return np.bincount(self.parent[1:][self.cells.persons[1:] < least], minlength=self.end) > 0
 
 
-def split_by_value(measure: Measure, groups: Cells) -> Levels:
+def split_by_value(measure: Measure, groups: GroupedRows) -> ValueSubgroups:
     codes, distinct = pd.factorize(measure.values[groups.rows], sort=True)
     slots, pairs = pd.factorize(groups.cell.astype(np.int64) * len(distinct) + codes, sort=True)
-    cells = Cells.ordered(groups.rows, slots + 1, groups.person, len(pairs) + 1)
-    return Levels(cells, np.append(0, pairs // max(1, len(distinct))), groups.end)
+    cells = GroupedRows.ordered(groups.rows, slots + 1, groups.person, len(pairs) + 1)
+    return ValueSubgroups(cells, np.append(0, pairs // max(1, len(distinct))), groups.end)
 
 
-def flag_countable(measure: Measure, groups: Cells, least: int) -> Array:
+def flag_countable(measure: Measure, groups: GroupedRows, least: int) -> Array:
     """Flag the groups with so few values that their sum and variance could reveal the count of a rare value."""
     lengths = np.minimum(groups.sizes, _PREVIEW_ROWS)
     first = np.repeat(groups.bounds[:-1], lengths) + ranks_in(lengths)
-    preview = Cells(groups.rows[first], groups.cell[first], groups.person[first], groups.end)
+    preview = GroupedRows(groups.rows[first], groups.cell[first], groups.person[first], groups.end)
     may_have_few = split_by_value(measure, preview).count_values() <= CODES_MAX
     levels = split_by_value(measure, groups.where(groups.spread(may_have_few)))
     values, persons = levels.count_values(), levels.cells.persons

@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import Any, Final, Literal
 
 from comity.protocol.pooling.terms import LEAST_GROUP, Column
-from comity.steps.pooling.layers import Array, Cells, Kind, np
+from comity.steps.pooling.layers import AggregateKind, Array, GroupedRows, np
 from comity.steps.tables.pandas_types import pa, pc
 
 DOMINANT_PERCENT: Final = 90
@@ -59,8 +59,8 @@ class Measure:
         others = known[known != middle]
         self.has_two_values = len(others) > 0 and bool((others == others[0]).all())
 
-    def kind(self, span: Literal["sum", "unusual", "levels"]) -> Kind:
-        return Kind(tuple(f"{span} of {name}" for name in self.names), "values")
+    def kind(self, span: Literal["sum", "unusual", "levels"]) -> AggregateKind:
+        return AggregateKind(tuple(f"{span} of {name}" for name in self.names), "values")
 
     @cached_property
     def frequencies(self) -> Array:
@@ -99,7 +99,7 @@ class Measure:
             edges = [max(edge, -(2**63)) for edge in units if edge < 2**63]
         return np.searchsorted(np.array(edges, self.values.dtype), self.values, "right").astype(np.uint16)
 
-    def totals(self, cells: Cells) -> list[Fraction]:
+    def totals(self, cells: GroupedRows) -> list[Fraction]:
         values = self.values[cells.rows]
         if self.column.type == "float":
             return _float_totals(cells, values)
@@ -111,7 +111,7 @@ class Measure:
             return _rounded(total, SUM_DIGITS)
         return format(decimal.Decimal(f"{total}e-{self._places}"), "f")
 
-    def squared_deviations(self, cells: Cells, totals: list[Fraction]) -> Array:
+    def squared_deviations(self, cells: GroupedRows, totals: list[Fraction]) -> Array:
         """The squared deviation of each row from the mean of its cell. The mean is subtracted in two parts."""
         means = [total / max(1, size) for total, size in zip(totals, cells.sizes.tolist(), strict=True)]
         values = self.values[cells.rows]
@@ -124,7 +124,7 @@ class Measure:
         fine = [float(mean - Fraction(shift)) for mean, shift in zip(means, coarse, strict=True)]
         return (shifted - cells.spread(np.array(fine))) ** 2
 
-    def squares_texts(self, cells: Cells, squares: Array) -> list[str]:
+    def squares_texts(self, cells: GroupedRows, squares: Array) -> list[str]:
         return [
             _rounded(total / 100**self._places, SQUARES_DIGITS) for total in _float_totals(cells, squares)
         ]
@@ -140,7 +140,7 @@ def _has_few_codes(frequencies: Array) -> bool:
     return bool(is_repeating and frequencies[:-CODES_MAX].sum() < LEAST_GROUP)
 
 
-def is_dominated(cells: Cells, amounts: Array, *, zeros: bool) -> Array:
+def is_dominated(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
     """For each cell, whether two persons hold too much. Without `zeros`, so does a cell whose amounts are all zero.
 
     Amounts with signs are tested twice: as they are booked, and after each person's amounts have cancelled out.
@@ -161,7 +161,7 @@ def is_dominated(cells: Cells, amounts: Array, *, zeros: bool) -> Array:
     return dominated
 
 
-def _float_totals(cells: Cells, values: Array) -> list[Fraction]:
+def _float_totals(cells: GroupedRows, values: Array) -> list[Fraction]:
     """Add floats as integers, down to 124 bits below the largest value of each cell."""
     _, exponents = np.frexp(cells.reduce(abs(values), np.maximum))
     rest = np.ldexp(values, cells.spread(-exponents))

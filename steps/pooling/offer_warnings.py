@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from comity.protocol.pooling.aggregates import Group, Plan
+from comity.protocol.pooling.aggregates import GroupExpression, QueryPlan
 from comity.protocol.pooling.table_one import grouping_of
 from comity.protocol.pooling.terms import Column
 from comity.steps.pooling.site_table import SiteTable
@@ -43,8 +43,10 @@ def _has_small_group(table: SiteTable, column: Column, least: int) -> bool:
     """Return whether a category has a rare value. A quantity such as age is checked only for missing values."""
     measure, name = table.measures.get(column.name), quoted(column.name)
     is_category = measure is not None and measure.is_category
-    fallback = Group(name, column.type) if is_category else Group(f"{name} IS NULL", "boolean")
-    groups, _ = table.grouped(Plan(table.terms.name, (), "", grouping_of(column)[0] or (fallback,), ()))
+    fallback = (
+        GroupExpression(name, column.type) if is_category else GroupExpression(f"{name} IS NULL", "boolean")
+    )
+    groups, _ = table.grouped(QueryPlan(table.terms.name, (), "", grouping_of(column)[0] or (fallback,), ()))
     rare_rows = int(groups.sizes[groups.persons < least].sum())
     # A number that is rare in most rows is a quantity too, and queries will group it into bins.
     return rare_rows > 0 and (column.type == "text" or 2 * rare_rows <= table.rows)

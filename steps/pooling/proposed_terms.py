@@ -15,7 +15,7 @@ from decimal import Decimal
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.terms import LEAST_GROUP, Column, ColumnType, Terms
+from comity.protocol.pooling.terms import LEAST_GROUP, Column, ColumnType, TableTerms
 from comity.protocol.serialization.toml_document import nearest
 from comity.protocol.serialization.toml_values import quote
 from comity.steps.pooling.column_conversion import as_text, fit
@@ -84,7 +84,7 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
     proposed = ProposedTable(_named_person(sample, person) if person else _guessed_person(sample, personal))
     persons = pa.array(range(len(sample)))
     if proposed.person:
-        fitted = fit(sample, Terms("sample", (), LEAST_GROUP, 1, proposed.person), {}, {})
+        fitted = fit(sample, TableTerms("sample", (), LEAST_GROUP, 1, proposed.person), {}, {})
         if fitted.misfits:
             raise ConfigError(" ".join(fitted.misfits.values()))
         persons = fitted.table[0]
@@ -175,7 +175,7 @@ def _typed(cells: Any) -> tuple[Any, str]:
     if pa.types.is_decimal(cells.type):
         columns[0] = Column("value", "decimal", places=min(max(cells.type.scale, 0), 9))
     for column in columns:
-        fitted = fit(pa.table({"value": cells}), Terms("sample", (column,), LEAST_GROUP, 1), {}, {})
+        fitted = fit(pa.table({"value": cells}), TableTerms("sample", (column,), LEAST_GROUP, 1), {}, {})
         if fitted.misfits:
             continue
         is_code = column.type in ("integer", "float") and any_matches(as_text(cells), "^0[0-9]")

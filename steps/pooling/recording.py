@@ -7,15 +7,15 @@ import secrets
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from comity.node.client import OutputForm, PermittedOutput, TermForm
-from comity.node.client.step_schemas import ColumnNoteForm
+from comity.node.client import CodedReason, OutputSpec, PermittedOutput
+from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
-from comity.protocol.pooling.aggregates import PADDED_SIZE, Plan
-from comity.protocol.pooling.files import FiguresFile
+from comity.protocol.pooling.aggregates import PADDED_SIZE, QueryPlan
+from comity.protocol.pooling.files import AggregatesFile
 from comity.steps.lifecycle.errors import StepRefused
 from comity.steps.lifecycle.permit_requests import listed
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.disk.sealed_files import sealing
 from comity.steps.storage.interfaces import MeasuredVersion
 
@@ -23,14 +23,14 @@ COUNTS: Final = "counts"
 """The column that figures have even if the question names none."""
 
 
-def output_form(asset: str, media_type: str, plan: Plan, sources: Mapping[str, str]) -> OutputForm:
+def output_form(asset: str, media_type: str, plan: QueryPlan, sources: Mapping[str, str]) -> OutputSpec:
     """Rules see figures as a table of the columns that the question uses. `sources` has their names in the input."""
-    notes = [ColumnNoteForm(name, sources=[sources[name]]) for name in plan.columns if name in sources]
+    notes = [ColumnAnnotationSpec(name, sources=[sources[name]]) for name in plan.columns if name in sources]
     columns = list(plan.columns) or [COUNTS]
-    return OutputForm(asset, "", columns, media_type, reversible=True, samples=False, column_notes=notes)
+    return OutputSpec(asset, "", columns, media_type, reversible=True, samples=False, column_notes=notes)
 
 
-def require_whole(course: Course, output: PermittedOutput, met: Sequence[TermForm] = ()) -> None:
+def require_whole(course: StepLifecycle, output: PermittedOutput, met: Sequence[CodedReason] = ()) -> None:
     """Refuse a permit that restricts figures: they cannot lose a column or a person afterwards.
 
     The step must be staged and not kept apart, with all columns. Its only obligations may be value obligations in
@@ -42,7 +42,7 @@ def require_whole(course: Course, output: PermittedOutput, met: Sequence[TermFor
             "The step's output would be kept separate from production data, so its aggregates could not be"
             f" used: {answer.way_reason}"
         )
-        raise StepRefused(text, [TermForm("way_not_possible", message=text)], answer)
+        raise StepRefused(text, [CodedReason("way_not_possible", message=text)], answer)
     applied = [(term.code, term.parameters) for term in met if term.code in VALUE_OBLIGATIONS]
     unmet = [term for term in output.obligations if (term.code, term.parameters) not in applied]
     if unmet or not output.all_columns:
@@ -53,13 +53,13 @@ def require_whole(course: Course, output: PermittedOutput, met: Sequence[TermFor
         raise StepRefused(text, answer.causes, answer)
 
 
-def with_new_salt(content: bytes) -> FiguresFile:
-    return FiguresFile(content, secrets.token_bytes(CONTENT_SALT_BYTES))
+def with_new_salt(content: bytes) -> AggregatesFile:
+    return AggregatesFile(content, secrets.token_bytes(CONTENT_SALT_BYTES))
 
 
 def record(
-    course: Course, output: PermittedOutput, file: FiguresFile, media_type: str
-) -> tuple[str, FiguresFile]:
+    course: StepLifecycle, output: PermittedOutput, file: AggregatesFile, media_type: str
+) -> tuple[str, AggregatesFile]:
     """Have the node record figures, without their size, rows or duration.
 
     Returns the id of the version, and its file as it may be stored: sealed, if policy seals it.
@@ -68,7 +68,7 @@ def record(
     for heading, key in begun.sealed.items():
         sealed = io.BytesIO()
         sealing(file.content, digest, heading, key, file.salt)(sealed)
-        file, seal = FiguresFile(sealed.getvalue()), heading.seal
+        file, seal = AggregatesFile(sealed.getvalue()), heading.seal
     measured = MeasuredVersion(
         digest, PADDED_SIZE, media_type, 0, tuple(output.columns), seal=seal, salted=True
     )

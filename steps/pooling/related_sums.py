@@ -13,30 +13,32 @@ from typing import Final
 
 import msgspec
 
-from comity.steps.pooling.layers import Array, Kind, Layer, np, unpacked
+from comity.steps.pooling.layers import AggregateKind, AggregateLayer, Array, np, unpacked
 from comity.steps.pooling.relations import collect_columns
-from comity.steps.pooling.response_history import Memory
+from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import SiteTable
-from comity.steps.pooling.span_cache import Context, Spans
+from comity.steps.pooling.span_cache import LedgerContext, SpanBuilder
 
 _ACCEPTED: Final = 2**62
 """The precedence of sums that this answer has already accepted."""
 
 
-class RelatedSums:
+class RelatedSumsChecker:
     """Tests the sums of one answer, one measure at a time. With `let_go`, earlier answers are ignored."""
 
-    def __init__(self, table: SiteTable, memory: Memory, context: Context, *, let_go: bool) -> None:
+    def __init__(
+        self, table: SiteTable, memory: ResponseHistory, context: LedgerContext, *, let_go: bool
+    ) -> None:
         self._table, self._memory, self._context = table, memory, context
         self._history = [] if let_go else [old for old in memory.layers(context.ledger) if old.has_sum.any()]
-        self._accepted: dict[str, list[Layer]] = {}
+        self._accepted: dict[str, list[AggregateLayer]] = {}
 
-    def list_released(self, *names: str) -> list[Layer]:
+    def list_released(self, *names: str) -> list[AggregateLayer]:
         """Return the layers of earlier answers that have sums of these measures, in order of release."""
-        kind = Kind(self._table.list_sum_families(names), "values")
+        kind = AggregateKind(self._table.list_sum_families(names), "values")
         return list(filter(kind.includes, self._history))
 
-    def admit(self, name: str, layers: Sequence[Layer]) -> list[Array]:
+    def admit(self, name: str, layers: Sequence[AggregateLayer]) -> list[Array]:
         """Return, for each layer of a measure's sums, which cells may be released."""
         is_refused = [np.zeros(layer.end, bool) for layer in layers]
         for refusals in self._run_tests(name, layers):
@@ -50,7 +52,7 @@ class RelatedSums:
         ]
         return admitted
 
-    def _run_tests(self, name: str, layers: Sequence[Layer]) -> Iterator[list[Array]]:
+    def _run_tests(self, name: str, layers: Sequence[AggregateLayer]) -> Iterator[list[Array]]:
         """Yield the cells that fail on all rows, on each relation's exceptions, and on corrected rows."""
         table = self._table
         # Counts by a key give its sum, so an asker can always use a key in a relation.
@@ -69,7 +71,9 @@ class RelatedSums:
             affected = [self._flag_containing(layer, rows) for layer in layers]
             yield self._test(names, layers, rows) or (affected if self.list_released(name) else everything)
 
-    def _test(self, names: Sequence[str], layers: Sequence[Layer], rows: Array | None) -> list[Array] | None:
+    def _test(
+        self, names: Sequence[str], layers: Sequence[AggregateLayer], rows: Array | None
+    ) -> list[Array] | None:
         """Return the cells that fail in the joint span, or None if that span fails even without them.
 
         If `rows` is given, the span has only those row numbers.
@@ -81,8 +85,8 @@ class RelatedSums:
         context, scope = self._context, "all rows"
         if rows is not None:
             context, scope = _restrict(context, [*history, *tried], rows), hashlib.sha256(rows).hexdigest()
-        kind = Kind((scope, *self._table.list_sum_families(names)), "rows")
-        spans = Spans(self._memory, context, kind, b"", is_fresh=not history, history=history)
+        kind = AggregateKind((scope, *self._table.list_sum_families(names)), "rows")
+        spans = SpanBuilder(self._memory, context, kind, b"", is_fresh=not history, history=history)
         precedence = [*(np.full(old.end, _ACCEPTED) for old in accepted), *(new.sizes for new in layers)]
         verdicts = spans.verdicts(tried, precedence)
         if spans.current().has_failed or any(cells.any() for cells in verdicts[: len(accepted)]):
@@ -98,17 +102,17 @@ class RelatedSums:
                 then, now = then[: len(now)], now[: len(then)]
                 yield np.flatnonzero((then != now) & (then > 0) & (now > 0))
 
-    def _flag_containing(self, layer: Layer, rows: Array) -> Array:
+    def _flag_containing(self, layer: AggregateLayer, rows: Array) -> Array:
         labels = unpacked(self._context.read(layer.planes), layer.end, len(self._context.owners))
         return np.bincount(labels[rows], minlength=layer.end) > 0
 
-    def _flag_repeated(self, name: str, layer: Layer) -> Array:
+    def _flag_repeated(self, name: str, layer: AggregateLayer) -> Array:
         """Flag the cells whose sum is known to have been released already."""
         same = (old for old in self.list_released(name) if old.summed and old.amounts == layer.amounts)
         return np.isin(layer.marks, [mark for old in same for mark in old.marks[old.has_sum]])
 
 
-def _strip_values(layer: Layer, cells: Array) -> Layer:
+def _strip_values(layer: AggregateLayer, cells: Array) -> AggregateLayer:
     """Return some cells of a layer, with one coordinate per row regardless of the measure."""
     return msgspec.structs.replace(layer, amounts=b"", shown=cells.tobytes())
 
@@ -117,7 +121,7 @@ def _drop_duplicates(row_sets: Sequence[Array]) -> list[Array]:
     return list({rows.tobytes(): np.sort(rows).astype("<i8") for rows in row_sets if len(rows)}.values())
 
 
-def _restrict(context: Context, layers: Sequence[Layer], rows: Array) -> Context:
+def _restrict(context: LedgerContext, layers: Sequence[AggregateLayer], rows: Array) -> LedgerContext:
     """Return a context in which these layers contain only the given row numbers."""
     mask = np.packbits(np.bincount(rows, minlength=len(context.owners)) > 0)
     depths = {layer.planes: (layer.end - 1).bit_length() for layer in layers}

@@ -48,14 +48,14 @@ class NumericColumn(NamedTuple):
         return np.where(self.is_filled[rows], self.values[rows], missing)
 
 
-class Relation(NamedTuple):
+class LinearRelation(NamedTuple):
     """Linearly related columns, and the positions of the rows for which the relation does not hold."""
 
     columns: frozenset[str]
     exceptions: Array
 
 
-def select_connected(name: str, relations: Sequence[Relation]) -> list[Relation]:
+def select_connected(name: str, relations: Sequence[LinearRelation]) -> list[LinearRelation]:
     """Return the relations that involve a column, directly or through other columns."""
     names = frozenset([name])
     while True:
@@ -65,7 +65,7 @@ def select_connected(name: str, relations: Sequence[Relation]) -> list[Relation]
         names = collect_columns(connected)
 
 
-def collect_columns(relations: Iterable[Relation]) -> frozenset[str]:
+def collect_columns(relations: Iterable[LinearRelation]) -> frozenset[str]:
     return frozenset(name for relation in relations for name in relation.columns)
 
 
@@ -79,13 +79,13 @@ class RelationFinder:
             for name, column in columns.items()
         }
         self._all = list(self._search(list(columns)))
-        self._by_subset: dict[frozenset[str], list[Relation]] = {}
+        self._by_subset: dict[frozenset[str], list[LinearRelation]] = {}
 
     def find_related(self, name: str) -> frozenset[str]:
         """Return the columns related to a column, including itself, or an empty set if there are none."""
         return collect_columns(select_connected(name, self._all))
 
-    def find_relations(self, name: str, available: Iterable[str]) -> list[Relation]:
+    def find_relations(self, name: str, available: Iterable[str]) -> list[LinearRelation]:
         """Return the relations that connect a column to others, using only the available columns."""
         related = self.find_related(name)
         subset = related & {name, *available}
@@ -97,7 +97,7 @@ class RelationFinder:
             self._by_subset[subset] = relations
         return select_connected(name, self._by_subset[subset])
 
-    def _search(self, names: Sequence[str]) -> Iterator[Relation]:
+    def _search(self, names: Sequence[str]) -> Iterator[LinearRelation]:
         names = [name for name in names if len(self._samples[name]) >= LEAST_GROUP]
         for candidates in self._list_candidates(names) if names[1:] else ():
             rows = self._samples[candidates[0]]
@@ -111,7 +111,7 @@ class RelationFinder:
                     columns = [candidates[index] for index in used]
                     values = (self._read(columns, slice(None), missing) - center[used]) / scale[used]
                     values[~self._columns[columns[0]].is_filled] = np.nan
-                    yield Relation(frozenset(columns), np.flatnonzero(fit.flag_exceptions(values)))
+                    yield LinearRelation(frozenset(columns), np.flatnonzero(fit.flag_exceptions(values)))
 
     def _list_candidates(self, names: Sequence[str]) -> Iterator[list[str]]:
         """Yield each column followed by its candidate predictors: its neighbors, then the most correlated columns."""

@@ -16,29 +16,29 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from comity.node.client import (
-    InputForm,
+    CodedReason,
+    InputSpec,
     NodeClient,
     NodeError,
-    OutputForm,
-    ReadForm,
-    StepForm,
-    TermForm,
+    OutputSpec,
+    ReadRequest,
+    StepRequest,
     pool_client,
 )
 from comity.node.client.pool_schemas import (
-    CollectForm,
+    CollectRequest,
+    CollectResponse,
     OfferedTable,
-    PooledForm,
-    QuestionEntry,
-    QuestionForm,
-    SiteAnswer,
+    PooledQueryEntry,
+    PooledQueryRequest,
+    PooledResultRequest,
 )
-from comity.node.client.step_schemas import ColumnNoteForm
+from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.exchange.sealing import heading_in
-from comity.protocol.pooling.aggregates import PADDED_SIZE, Answer, QuestionError
+from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError, SiteResponse
 from comity.protocol.pooling.display_tables import cut_dates, cut_notes
-from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile, Proof
+from comity.protocol.pooling.files import POOLED_BYTES_KEPT, AggregatesFile, PooledProof
 from comity.protocol.pooling.merging import pool_answers
 from comity.protocol.pooling.records import ORCHESTRATOR, POOLED_TYPE
 from comity.protocol.pooling.response_validation import decode_answer_file, require_fitting
@@ -52,15 +52,15 @@ from comity.steps.lifecycle.errors import (
     refusing,
     unanswered,
 )
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.governed_assets import governed_at
 from comity.steps.node_access.launch_tickets import who_asks
 from comity.steps.node_access.node_location import client_of, node_place
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.pooling import recording
-from comity.steps.pooling.compiler import CompiledQuestion, compile_question
+from comity.steps.pooling.compiler import CompiledPooledQuery, compile_question
 from comity.steps.pooling.result_table import ResultTable, require_runs, result_table
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.duckdb_types import quoted
 from comity.steps.tables.formats import as_sentence
 
@@ -87,12 +87,12 @@ STATES: Final = {
     "offline": "is offline",
 }
 
-OnSiteAnswer: TypeAlias = Callable[[str, SiteAnswer], None]
+SiteStateCallback: TypeAlias = Callable[[str, CollectResponse], None]
 log = logging.getLogger("comity")
 
 
 @dataclass(frozen=True, slots=True)
-class PoolRequest:
+class PoolOptions:
     """A question, and the options of `pool`. `table` is the governed asset for the result, with its store.
 
     `notes` are added to those of the result.
@@ -106,21 +106,21 @@ class PoolRequest:
     credential: str = ""
     wait_max_s: float = 0.0
     with_proof: bool = False
-    table: tuple[Slot, Store] | None = None
+    table: tuple[AssetPartition, Store] | None = None
     run: str = ""
     notes: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class PoolResult:
     """A pooled result. `version` is the id of its figures, and `table_version` that of the governed table."""
 
-    question: QuestionEntry
-    sites: Mapping[str, SiteAnswer]
+    question: PooledQueryEntry
+    sites: Mapping[str, CollectResponse]
     result: ResultTable
     version: str
     table_version: str
-    proof: Proof | None
+    proof: PooledProof | None
 
     @property
     def cuts(self) -> dict[str, int]:
@@ -193,7 +193,7 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         )
     table, client = table_for(asset, store), client_of(node).within(coalition)
     sql, notes = question_text(client, sql, describe, by, columns, sites)
-    request = PoolRequest(
+    request = PoolOptions(
         sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table, notes=notes
     )
     outcome = pooled(client, request, _log_state)
@@ -202,7 +202,7 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     return _frame_with_facts(outcome)
 
 
-def _frame_with_facts(outcome: Outcome) -> pd.DataFrame:
+def _frame_with_facts(outcome: PoolResult) -> pd.DataFrame:
     frame: pd.DataFrame = _frame(outcome.result.table)
     frame.attrs.update(
         question=outcome.question.question,
@@ -214,7 +214,7 @@ def _frame_with_facts(outcome: Outcome) -> pd.DataFrame:
     return frame
 
 
-def _log_state(site: str, answer: SiteAnswer) -> None:
+def _log_state(site: str, answer: CollectResponse) -> None:
     log.info("Comity: %s", site_state_text(site, answer))
 
 
@@ -227,7 +227,7 @@ def _frame(table: Any) -> Any:
     return table.to_pandas(types_mapper={pa.int64(): pd.Int64Dtype()}.get)
 
 
-def table_for(asset: str, store: StoreOrPath | None) -> tuple[Slot, Store] | None:
+def table_for(asset: str, store: StoreOrPath | None) -> tuple[AssetPartition, Store] | None:
     if not asset:
         return None
     from comity.steps.python_api.assets import Asset, store_at
@@ -235,7 +235,7 @@ def table_for(asset: str, store: StoreOrPath | None) -> tuple[Slot, Store] | Non
     return Asset(asset).slot, store_at(store)
 
 
-def write_proof(proof: Proof, path: Path) -> None:
+def write_proof(proof: PooledProof, path: Path) -> None:
     """Only the owner can read the file. Raises: ConfigError: it cannot be written."""
     try:
         path.touch(0o600)
@@ -244,7 +244,7 @@ def write_proof(proof: Proof, path: Path) -> None:
         raise ConfigError(f"Cannot write {path}: {exc.strerror}") from exc
 
 
-def site_state_text(site: str, answer: SiteAnswer) -> str:
+def site_state_text(site: str, answer: CollectResponse) -> str:
     return ": ".join(filter(None, (f"{site} {STATES[answer.state]}", answer.reason)))
 
 
@@ -281,13 +281,13 @@ def question_text(
     return f"DESCRIBE SELECT {items} FROM {quoted(table.terms.name)}{group}", notes  # noqa: S608  quoted
 
 
-def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledQuestion, OfferedTable]:
+def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledPooledQuery, OfferedTable]:
     """Raises: ConfigError: no site would answer the question as it is written."""
     tables = pool_client.offered_tables(client)
     try:
         compiled = compile_question(sql, [table.terms for table in tables])
         require_runs(compiled)
-    except QuestionError as exc:
+    except PooledQueryError as exc:
         raise ConfigError(f"The query was not sent: {exc}") from None
     table, *others = (table for table in tables if table.terms.name == compiled.terms.name)
     if others:
@@ -296,7 +296,7 @@ def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledQuestion, Offere
     return compiled, table
 
 
-def pooled(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer) -> Outcome:
+def pooled(client: NodeClient, request: PoolOptions, on_answer: SiteStateCallback) -> PoolResult:
     """Ask, collect and pool. `on_answer` hears of each site when its state changes. Raises as `pool`."""
     permit_requests.require_wait(request.wait_max_s)
     for _ in range(RIVALS_MAX):
@@ -308,7 +308,7 @@ def pooled(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer) ->
     return _pool_once(client, request, on_answer)
 
 
-def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer) -> Outcome:
+def _pool_once(client: NodeClient, request: PoolOptions, on_answer: SiteStateCallback) -> PoolResult:
     try:
         if request.table is not None and not governed_at(client).name([request.table[0].name]):
             raise ConfigError(
@@ -323,7 +323,9 @@ def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer
                 " single site, use --sites."
             )
         sites = sorted(set(request.sites)) or [offer.site for offer in table.offers]
-        form = QuestionForm(table.terms.name, request.sql.strip(), sites, request.purpose, request.credential)
+        form = PooledQueryRequest(
+            table.terms.name, request.sql.strip(), sites, request.purpose, request.credential
+        )
         question = pool_client.ask(client.within(table.coalition), form)
         with ThreadPoolExecutor(len(sites) + 1) as threads:
             # The packages are measured while the sites work.
@@ -333,8 +335,8 @@ def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer
             if not (answered and request.partial):
                 _require_all(question, states)
             packages.result()
-            course = _begin_step(PatientClient(client, 0.0), request, compiled, question, answered)
-            forms = (CollectForm(question.question, site, course.answer.intent) for site in answered)
+            course = _begin_step(RetryingClient(client, 0.0), request, compiled, question, answered)
+            forms = (CollectRequest(question.question, site, course.answer.intent) for site in answered)
             fetched = dict(
                 zip(answered, threads.map(pool_client.collect, repeat(client), forms), strict=True)
             )
@@ -352,16 +354,16 @@ def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer
 
 def _await_sites(
     client: NodeClient,
-    question: QuestionEntry,
+    question: PooledQueryEntry,
     sites: Sequence[str],
     wait_max_s: float,
-    on_answer: OnSiteAnswer,
+    on_answer: SiteStateCallback,
     threads: ThreadPoolExecutor,
-) -> dict[str, SiteAnswer]:
-    began, states = time.monotonic(), dict[str, SiteAnswer]()
+) -> dict[str, CollectResponse]:
+    began, states = time.monotonic(), dict[str, CollectResponse]()
 
     def collect(site: str) -> None:
-        answer = pool_client.collect(client, CollectForm(question.question, site))
+        answer = pool_client.collect(client, CollectRequest(question.question, site))
         if answer != states.get(site):
             on_answer(site, answer)
         states[site] = answer
@@ -376,9 +378,9 @@ def _await_sites(
     return dict(sorted(states.items()))
 
 
-def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> None:
+def _require_all(question: PooledQueryEntry, states: Mapping[str, CollectResponse]) -> None:
     causes = [
-        TermForm(
+        CodedReason(
             "answer_missing", {"member": site, "state": answer.state}, message=site_state_text(site, answer)
         )
         for site, answer in states.items()
@@ -390,31 +392,33 @@ def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> N
 
 
 def _begin_step(
-    client: PatientClient,
-    request: PoolRequest,
-    compiled: CompiledQuestion,
-    question: QuestionEntry,
-    answered: Mapping[str, SiteAnswer],
-) -> Course:
+    client: RetryingClient,
+    request: PoolOptions,
+    compiled: CompiledPooledQuery,
+    question: PooledQueryEntry,
+    answered: Mapping[str, CollectResponse],
+) -> StepLifecycle:
     """Have the step decided that reads the answers, and begin it."""
     outputs = [recording.output_form(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
     if request.table is not None:
-        empty = Answer(compiled.plan, compiled.terms.least_group, (), parts=((),) * len(compiled.plan.parts))
+        empty = SiteResponse(
+            compiled.plan, compiled.terms.least_group, (), parts=((),) * len(compiled.plan.parts)
+        )
         blank = result_table(compiled, dict.fromkeys(answered, empty), by_site=request.by_site)
         names, used = blank.table.column_names, compiled.plan.columns
         # A column under another name may be computed from any column of the question.
         own = () if compiled.plan.describes else used
-        notes = [ColumnNoteForm(name, sources=list(used)) for name in names if used and name not in own]
+        notes = [ColumnAnnotationSpec(name, sources=list(used)) for name in names if used and name not in own]
         slot, store = request.table
-        outputs.append(OutputForm(slot.name, "", names, reversible=store.versions > 0, column_notes=notes))
-    form = StepForm(
+        outputs.append(OutputSpec(slot.name, "", names, reversible=store.versions > 0, column_notes=notes))
+    form = StepRequest(
         orchestrator=ORCHESTRATOR,
         run=request.run or str(uuid.uuid4()),
         step="pool",
         job=question.table,
         code=question.question,
         outputs=outputs,
-        inputs=[InputForm(answer.asset) for answer in answered.values()],
+        inputs=[InputSpec(answer.asset) for answer in answered.values()],
         purpose=question.purpose,
         credential=question.credential,
         context=measure_context(measure_code(Path(__file__).parent)),
@@ -429,7 +433,7 @@ def _begin_step(
         raise permit_requests.not_permitted(
             form.step, answer, wait_s, "Run the query again once that requirement is met."
         )
-    course = Course(
+    course = StepLifecycle(
         client, form, answer, copied_from={question.pooled_asset}, sealable={question.pooled_asset}
     )
     recording.require_whole(course, course.permitted(question.pooled_asset, ""))
@@ -440,10 +444,10 @@ def _begin_step(
     return course
 
 
-def _verified_file(course: Course, answer: SiteAnswer) -> FiguresFile:
+def _verified_file(course: StepLifecycle, answer: CollectResponse) -> AggregatesFile:
     """The file of an answer in clear, if it is the version that the permit names."""
-    file = answer.file or FiguresFile(b"")
-    read = course.client.read(ReadForm(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE))
+    file = answer.file or AggregatesFile(b"")
+    read = course.client.read(ReadRequest(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE))
     if not read.admitted:
         raise ReadRefused(
             f"Cannot read {answer.asset}: {permit_requests.listed(read.causes)}.", read.causes, course.answer
@@ -454,7 +458,7 @@ def _verified_file(course: Course, answer: SiteAnswer) -> FiguresFile:
         raise _unreadable(answer.asset, str(exc)) from exc
 
 
-def _decoded(site: str, file: FiguresFile, compiled: CompiledQuestion) -> Answer:
+def _decoded(site: str, file: AggregatesFile, compiled: CompiledPooledQuery) -> SiteResponse:
     try:
         answer = decode_answer_file(file.content)
         require_fitting(compiled.terms, compiled.plan, answer)
@@ -465,35 +469,35 @@ def _decoded(site: str, file: FiguresFile, compiled: CompiledQuestion) -> Answer
 
 def _unreadable(what: str, reason: str) -> ReadRefused:
     text = f"Cannot pool {what}: {as_sentence(reason)} Run the query with only the other sites."
-    return ReadRefused(text, [TermForm("data_unreadable", message=text)])
+    return ReadRefused(text, [CodedReason("data_unreadable", message=text)])
 
 
 def _pool_and_record(
-    course: Course,
-    request: PoolRequest,
-    compiled: CompiledQuestion,
-    question: QuestionEntry,
-    states: Mapping[str, SiteAnswer],
-    files: dict[str, FiguresFile],
-) -> Outcome:
+    course: StepLifecycle,
+    request: PoolOptions,
+    compiled: CompiledPooledQuery,
+    question: PooledQueryEntry,
+    states: Mapping[str, CollectResponse],
+    files: dict[str, AggregatesFile],
+) -> PoolResult:
     answers = {site: _decoded(site, file, compiled) for site, file in files.items()}
     missing = tuple(site for site in states if site not in files)
     try:
         figures = recording.with_new_salt(msgspec.json.encode(pool_answers(compiled.terms, answers, missing)))
         result = result_table(compiled, answers, missing, by_site=request.by_site)
-    except QuestionError as exc:
+    except PooledQueryError as exc:
         raise ConfigError(str(exc)) from None
     except DecodeError as exc:
         raise _unreadable("one of the responses", str(exc)) from exc
     version, stored = recording.record(
         course, course.permitted(question.pooled_asset, ""), figures, POOLED_TYPE
     )
-    form = PooledForm(
+    form = PooledResultRequest(
         version, stored if len(stored.content) <= POOLED_BYTES_KEPT else None, request.with_proof
     )
     bundle = pool_client.keep_pooled(course.client, form).bundle
-    proof = Proof(bundle, figures.salt, files, missing) if bundle else None
-    outcome = Outcome(question, states, result, version, "", proof)
+    proof = PooledProof(bundle, figures.salt, files, missing) if bundle else None
+    outcome = PoolResult(question, states, result, version, "", proof)
     if request.table is None:
         return outcome
     from comity.steps.lifecycle.staged_output import StagedOutput

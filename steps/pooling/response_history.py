@@ -22,9 +22,9 @@ import msgspec
 import numpy as np
 from msgspec import msgpack
 
-from comity.steps.pooling.layers import Array, Kind, Layer, starts_of
-from comity.steps.pooling.row_numbers import Ledger
-from comity.steps.pooling.span_cache import Context, DraftedSpan, Spans, span_name
+from comity.steps.pooling.layers import AggregateKind, AggregateLayer, Array, starts_of
+from comity.steps.pooling.row_numbers import RowLedger
+from comity.steps.pooling.span_cache import DraftedSpan, LedgerContext, SpanBuilder, span_name
 from comity.steps.tables.pandas_types import pd
 
 MEMORY_BYTES_MAX: Final = 16 * 1024**3
@@ -40,7 +40,7 @@ _FORMAT: Final = 2
 _DURABLE: Final = "PRAGMA synchronous = EXTRA; PRAGMA fullfsync = ON"
 """On macOS, only `fullfsync` flushes the drive's cache. An entry lost in a power cut would allow a subtraction."""
 _LAST_VERSION: Final = b"last version"
-_Forms: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
+_ArrayLayouts: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
 """The type and the shape of each array of a cached span."""
 _SCHEMA: Final = f"""
 PRAGMA page_size = 32768;
@@ -55,7 +55,7 @@ COMMIT;
 """
 
 
-class Entry(msgspec.Struct, frozen=True):
+class HistoryEntry(msgspec.Struct, frozen=True):
     """The layers of a draft and the arrays that they name. `latest` is the last layer that the draft has seen.
 
     `has_passed` the rule against subtraction: a draft of Comity 0.4 has not.
@@ -68,14 +68,14 @@ class Entry(msgspec.Struct, frozen=True):
     least: int
     latest: int
     let_go: bool
-    layers: list[Layer]
+    layers: list[AggregateLayer]
     arrays: dict[bytes, bytes]
     has_passed: bool = False
     related: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Numbering:
+class RowNumbering:
     """The ledger of a table in a memory, and the places of its columns there. `person` is the place of that column."""
 
     memory: bytes
@@ -88,17 +88,17 @@ class NumberedVersion(msgspec.Struct, frozen=True):
     """The number and the person of each row of a version, as integers of 32 bits."""
 
     digest: bytes
-    numbering: Numbering
+    numbering: RowNumbering
     numbers: bytes
     persons: bytes
 
 
-class Memory:
+class ResponseHistory:
     """An open memory. `name` tells it from every other memory."""
 
     def __init__(self, database: sqlite3.Connection, key: bytes, clock: Callable[[], float]) -> None:
         self._database, self.key, self._clock = database, key, clock
-        self._layers: dict[bytes, Layer] = {}
+        self._layers: dict[bytes, AggregateLayer] = {}
         self._owners: dict[tuple[int, int | None], Array] = {}
         self._cached: dict[bytes, bytes] = {}
         self._cache_room = _CACHED_BYTES
@@ -115,7 +115,7 @@ class Memory:
             database.executescript(f"{_DURABLE}; {_SCHEMA}")
 
     @classmethod
-    def open(cls, path: Path, key: bytes, clock: Callable[[], float] = time.time) -> Memory | None:
+    def open(cls, path: Path, key: bytes, clock: Callable[[], float] = time.time) -> ResponseHistory | None:
         """Open and check a memory. None if it is missing, empty or damaged, or was first opened with another key."""
         with contextlib.suppress(sqlite3.Error, UnicodeDecodeError), contextlib.ExitStack() as cleanup:
             database = sqlite3.connect(
@@ -161,7 +161,7 @@ class Memory:
         body = self._value("SELECT body FROM holds WHERE name = ?", name)
         if body is None:
             return self._value("SELECT 1 FROM committed WHERE name = ?", name) is not None
-        entry = msgpack.decode(body, type=Entry) if body else None
+        entry = msgpack.decode(body, type=HistoryEntry) if body else None
         is_admitted = entry is None or self._admits(entry)
         with self._database:
             self._database.execute("DELETE FROM holds WHERE name = ?", (name,))
@@ -177,7 +177,7 @@ class Memory:
         self.drafted_spans.clear()
         return True
 
-    def encoded(self, entry: Entry) -> bytes:
+    def encoded(self, entry: HistoryEntry) -> bytes:
         """An entry with only those arrays that its layers name and that the memory lacks."""
         names = sorted({name for layer in entry.layers for name in (layer.planes, layer.amounts) if name})
         lacking = (name for name in names if not self._value("SELECT 1 FROM parts WHERE name = ?", name))
@@ -185,15 +185,15 @@ class Memory:
             msgspec.structs.replace(entry, arrays={name: entry.arrays[name] for name in lacking})
         )
 
-    def layers(self, ledger: int, after: int = 0) -> list[Layer]:
+    def layers(self, ledger: int, after: int = 0) -> list[AggregateLayer]:
         """The layers that have left about a table, in their order."""
         query = "SELECT part FROM layers WHERE ledger = ? AND id > ? ORDER BY id"
         names: list[bytes] = [name for (name,) in self._database.execute(query, (ledger, after))]
         for name in set(names) - self._layers.keys():
-            self._layers[name] = msgpack.decode(self._read(name), type=Layer)
+            self._layers[name] = msgpack.decode(self._read(name), type=AggregateLayer)
         return [self._layers[name] for name in names]
 
-    def context(self, entry: Entry) -> Context:
+    def context(self, entry: HistoryEntry) -> LedgerContext:
         """The context in which the layers of an entry are tested."""
         if (entry.ledger, entry.person) not in self._owners:
             if entry.person is None:
@@ -205,7 +205,7 @@ class Memory:
                 owners = (starts_of(np.maximum.accumulate(persons))[persons] + 1) * (hashes > 0)
             self._owners[entry.ledger, entry.person] = owners.astype(np.int32)
         owners = self._owners[entry.ledger, entry.person]
-        return Context(entry.ledger, entry.person, entry.least, owners, partial(self._array, entry))
+        return LedgerContext(entry.ledger, entry.person, entry.least, owners, partial(self._array, entry))
 
     def number(
         self,
@@ -214,7 +214,7 @@ class Memory:
         person: str,
         zone: str,
         has_same_days: Callable[[str], bool],
-    ) -> tuple[Numbering, Array] | None:
+    ) -> tuple[RowNumbering, Array] | None:
         """Number the rows of a version, from the hashes of its columns.
 
         Returns None if figures have left about a table of this name, and its rows cannot be recognised. It also does if
@@ -232,7 +232,7 @@ class Memory:
         for number in named or ids:
             tables, names = self._names(number)
             hashes = [self._column(number, place) for place in range(len(names))]
-            ledger = Ledger(tables, names, hashes, np.frombuffer(self._read(b"present %d" % number), bool))
+            ledger = RowLedger(tables, names, hashes, np.frombuffer(self._read(b"present %d" % number), bool))
             places = ledger.places(columns)
             if not named and 2 * len(places) <= min(len(columns), len(names)):
                 continue
@@ -242,19 +242,19 @@ class Memory:
             if has_same_days(self._zone(number)):
                 ledger.update(columns, places, numbers)
                 self._store(number, ledger, table, zone)
-                return Numbering(self.name, number, places, places.get(person)), numbers
+                return RowNumbering(self.name, number, places, places.get(person)), numbers
             replaced.append(number)
         if set(replaced) & set(answered):
             return None
         number = max(ids, default=0) + 1
-        ledger, places = Ledger([], [], [], np.zeros(0, bool)), dict[str, int]()
+        ledger, places = RowLedger([], [], [], np.zeros(0, bool)), dict[str, int]()
         numbers = np.full(len(next(iter(columns.values()))), -1)
         ledger.update(columns, places, numbers)
         self._store(number, ledger, table, zone, replaced)
-        return Numbering(self.name, number, places, places.get(person)), numbers
+        return RowNumbering(self.name, number, places, places.get(person)), numbers
 
     def _store(
-        self, number: int, ledger: Ledger, table: str, zone: str, replaced: Sequence[int] = ()
+        self, number: int, ledger: RowLedger, table: str, zone: str, replaced: Sequence[int] = ()
     ) -> None:
         with self._database:
             # Drafts about a ledger that this one replaces can no longer be committed.
@@ -282,7 +282,7 @@ class Memory:
     def has_ledger(self, memory: bytes, ledger: int) -> bool:
         return memory == self.name and bool(self._value("SELECT 1 FROM ledgers WHERE id = ?", ledger))
 
-    def _admits(self, entry: Entry) -> bool:
+    def _admits(self, entry: HistoryEntry) -> bool:
         """Whether the entry's ledger still exists, the memory has room, and the entry passes beside newer layers."""
         if not entry.has_passed:
             return False
@@ -295,7 +295,7 @@ class Memory:
             return False
         newer = [] if entry.let_go else self.layers(entry.ledger, entry.latest)
         # Testing related sums requires the table, so the answer has to be drafted again.
-        if any(old.has_sum.any() for old in filter(Kind(entry.related, "values").includes, newer)):
+        if any(old.has_sum.any() for old in filter(AggregateKind(entry.related, "values").includes, newer)):
             return False
         ranges = {old.marks[cell]: bounds[:2] for old in newer for cell, bounds in old.ranges.items()}
         for layer in entry.layers:
@@ -310,14 +310,14 @@ class Memory:
                 return False
         return True
 
-    def _spans_of(self, entry: Entry) -> dict[Kind, Spans]:
-        amounts = {Kind(layer.families, layer.unit): layer.amounts for layer in entry.layers}
-        return {kind: Spans(self, self.context(entry), kind, name) for kind, name in amounts.items()}
+    def _spans_of(self, entry: HistoryEntry) -> dict[AggregateKind, SpanBuilder]:
+        amounts = {AggregateKind(layer.families, layer.unit): layer.amounts for layer in entry.layers}
+        return {kind: SpanBuilder(self, self.context(entry), kind, name) for kind, name in amounts.items()}
 
     def cached_span(self, name: bytes) -> dict[str, Array]:
         """The arrays of a span; none if it was never built."""
         stored = self._value("SELECT body FROM parts WHERE name = ?", b"span " + name)
-        forms = msgpack.decode(stored, type=_Forms) if stored else {}
+        forms = msgpack.decode(stored, type=_ArrayLayouts) if stored else {}
         return {
             field: np.frombuffer(self._read(field.encode() + name), dtype).reshape(shape)
             for field, (dtype, shape) in forms.items()
@@ -330,11 +330,11 @@ class Memory:
             for field, array in arrays.items():
                 self._write(field.encode() + name, array.tobytes())
 
-    def figures_held(self, numbering: Numbering, least: int, kind: Kind) -> int:
+    def figures_held(self, numbering: RowNumbering, least: int, kind: AggregateKind) -> int:
         """The independent figures in a span, when it was last used."""
         name = b"span " + span_name(numbering.ledger, numbering.person, least, kind)
         stored = self._value("SELECT body FROM parts WHERE name = ?", name)
-        return msgpack.decode(stored, type=_Forms)["prints"][1][0] if stored else 0
+        return msgpack.decode(stored, type=_ArrayLayouts)["prints"][1][0] if stored else 0
 
     def rows_in_cut(self, cut: str, ledger: int, *, is_new: bool) -> Array | None:
         """For each row number, whether a data cut has the row. A new cut has the present rows. None if it is lost."""
@@ -345,7 +345,7 @@ class Memory:
         stored = self._value("SELECT body FROM parts WHERE name = ?", name)
         return np.frombuffer(zlib.decompress(stored).ljust(len(present), b"\0"), bool) if stored else None
 
-    def _remember(self, entry: Entry) -> None:
+    def _remember(self, entry: HistoryEntry) -> None:
         for name, array in entry.arrays.items():
             self._write(name, array)
         for body in map(msgpack.encode, entry.layers):
@@ -391,7 +391,7 @@ class Memory:
         row = self._database.execute(query, parameters).fetchone()
         return None if row is None else row[0]
 
-    def _array(self, entry: Entry, name: bytes) -> bytes:
+    def _array(self, entry: HistoryEntry, name: bytes) -> bytes:
         if drafted := entry.arrays.get(name):
             return drafted
         if name in self._cached:

@@ -9,15 +9,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from comity.steps.pooling.compiler import CompiledQuestion
-from comity.steps.pooling.sql_tree import Node
+from comity.steps.pooling.compiler import CompiledPooledQuery
+from comity.steps.pooling.sql_tree import SqlNode
 from comity.steps.tables.duckdb_types import literal
 
 _WITH_BOUNDS: Final = ("count", "quantile", "share", "histogram")
 _OPPOSITE: Final = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "=": "<>", "<>": "="}
 
 
-def _sql(node: Node, bound: str = "low") -> str:
+def _sql(node: SqlNode, bound: str = "low") -> str:
     parts = [_sql(part, bound) for part in node.parts]
     match node.kind:
         case "group":
@@ -47,7 +47,7 @@ def _sql(node: Node, bound: str = "low") -> str:
             return f"({f' {operator} '.join(parts)})"
 
 
-def known_sql(node: Node) -> str:
+def known_sql(node: SqlNode) -> str:
     """Whether an expression has a value. One site's sum, divided by the count of three sites, has none."""
     places = node.texts("statistic")
     tests = [f"known_{place}" for place in places]
@@ -55,50 +55,50 @@ def known_sql(node: Node) -> str:
     return f"({' AND '.join(tests) or 'TRUE'})"
 
 
-def value_sql(node: Node) -> str:
+def value_sql(node: SqlNode) -> str:
     return f"CASE WHEN {known_sql(node)} THEN {_sql(node)} END"
 
 
 @dataclass(frozen=True, slots=True)
-class Ranges:
+class RangeSqlBuilder:
     """Writes the expressions that use the bounds of counts and quantiles."""
 
-    compiled: CompiledQuestion
+    compiled: CompiledPooledQuery
 
-    def has_bounds(self, node: Node) -> bool:
+    def has_bounds(self, node: SqlNode) -> bool:
         """Whether the node is a count, a share or a quantile, perhaps rounded, or scaled by a positive constant."""
         match node:
-            case Node("statistic", _, place):
+            case SqlNode("statistic", _, place):
                 return self.compiled.statistics[int(place)].function in _WITH_BOUNDS
-            case Node("call", (operand,) | (operand, Node("number")), "round" | "floor" | "ceil"):
+            case SqlNode("call", (operand,) | (operand, SqlNode("number")), "round" | "floor" | "ceil"):
                 return self.has_bounds(operand)
-            case Node("cast", (operand,), target) if target not in ("TEXT", "VARCHAR", "BOOLEAN", "DATE"):
+            case SqlNode("cast", (operand,), target) if target not in ("TEXT", "VARCHAR", "BOOLEAN", "DATE"):
                 return self.has_bounds(operand)
-            case Node("*" | "/", (operand, Node("number", _, factor))) | Node(
-                "*", (Node("number", _, factor), operand)
+            case SqlNode("*" | "/", (operand, SqlNode("number", _, factor))) | SqlNode(
+                "*", (SqlNode("number", _, factor), operand)
             ):
                 return float(factor) > 0 and self.has_bounds(operand)
             case _:
                 return False
 
-    def bounds(self, node: Node) -> tuple[str, str]:
+    def bounds(self, node: SqlNode) -> tuple[str, str]:
         """The least and the greatest value. A null is no bound."""
         return (
             (_sql(node), _sql(node, "high")) if self.has_bounds(node) else (value_sql(node), value_sql(node))
         )
 
-    def holds(self, node: Node, *, surely: bool, negated: bool = False) -> str:
+    def holds(self, node: SqlNode, *, surely: bool, negated: bool = False) -> str:
         """Whether a condition is true for all values in the ranges (`surely`), or may be true for some."""
         match node:
-            case Node("NOT", (operand,)):
+            case SqlNode("NOT", (operand,)):
                 return self.holds(operand, surely=surely, negated=not negated)
-            case Node("AND" | "OR", parts):
+            case SqlNode("AND" | "OR", parts):
                 joint = " AND " if (node.kind == "AND") != negated else " OR "
                 return f"({joint.join(self.holds(part, surely=surely, negated=negated) for part in parts)})"
-            case Node("BETWEEN", (subject, low, high)):
-                both = Node("AND", (Node(">=", (subject, low)), Node("<=", (subject, high))))
+            case SqlNode("BETWEEN", (subject, low, high)):
+                both = SqlNode("AND", (SqlNode(">=", (subject, low)), SqlNode("<=", (subject, high))))
                 return self.holds(both, surely=surely, negated=negated)
-            case Node(kind, (left, right)) if kind in _OPPOSITE and any(map(self.has_bounds, node.parts)):
+            case SqlNode(kind, (left, right)) if kind in _OPPOSITE and any(map(self.has_bounds, node.parts)):
                 proof = self._proof(kind if surely != negated else _OPPOSITE[kind], left, right)
             case _:
                 proof = "FALSE"
@@ -107,7 +107,7 @@ class Ranges:
             f"CASE WHEN {known_sql(node)} THEN {exactly} ELSE ({proof}) IS {'' if surely else 'NOT '}TRUE END"
         )
 
-    def _proof(self, operator: str, left: Node, right: Node) -> str:
+    def _proof(self, operator: str, left: SqlNode, right: SqlNode) -> str:
         (left_low, left_high), (right_low, right_high) = self.bounds(left), self.bounds(right)
         match operator:
             case "<" | "<=":

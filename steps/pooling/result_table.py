@@ -24,7 +24,7 @@ import duckdb
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.aggregates import Answer, QuestionError
+from comity.protocol.pooling.aggregates import PooledQueryError, SiteResponse
 from comity.protocol.pooling.display_tables import (
     NO_VALUE,
     QUANTILES_NOTE,
@@ -36,10 +36,10 @@ from comity.protocol.pooling.display_tables import (
     range_text,
 )
 from comity.protocol.pooling.merging import (
-    Pooled,
     PooledBins,
     PooledCell,
     PooledCount,
+    PooledResult,
     pool_answers,
     quantile_bounds,
     quotient,
@@ -48,10 +48,10 @@ from comity.protocol.pooling.response_validation import bare_keys
 from comity.protocol.pooling.table_one import TableOne
 from comity.protocol.pooling.terms import Column
 from comity.protocol.serialization.name_escaping import column_spelled
-from comity.steps.pooling.compiler import CompiledQuestion, Statistic
+from comity.steps.pooling.compiler import CompiledPooledQuery, Statistic
 from comity.steps.pooling.group_and_filter_sql import key_or_measure
-from comity.steps.pooling.result_sql import Ranges, known_sql, value_sql
-from comity.steps.pooling.sql_tree import Node
+from comity.steps.pooling.result_sql import RangeSqlBuilder, known_sql, value_sql
+from comity.steps.pooling.sql_tree import SqlNode
 from comity.steps.pooling.statistic_cells import by_statistic
 from comity.steps.storage.disk.file_system import copy_rights
 from comity.steps.tables.duckdb_types import literal, quoted
@@ -94,15 +94,15 @@ class ResultTable:
     is_paper: bool = False
 
 
-class _Value(NamedTuple):
+class _StatisticValue(NamedTuple):
     low: str | float | None
     high: str | float | None
     is_known: bool
 
 
 def result_table(
-    compiled: CompiledQuestion,
-    answers: Mapping[str, Answer],
+    compiled: CompiledPooledQuery,
+    answers: Mapping[str, SiteResponse],
     missing: Sequence[str] = (),
     *,
     by_site: bool = False,
@@ -115,14 +115,14 @@ def result_table(
     """
     pooled = pool_answers(compiled.terms, answers, missing)
     if pooled.plan != compiled.plan:
-        raise QuestionError("The sites responded to a different query. Run the query again.")
+        raise PooledQueryError("The sites responded to a different query. Run the query again.")
     if compiled.plan.describes:
         return _table_one(compiled, pooled)
     groups = [row.group for row in pooled.rows]
     of_sites = (pool_answers(compiled.terms, {site: answers[site]}, groups=groups) for site in pooled.sites)
     sources = [by_statistic(compiled, source, pooled) for source in (pooled, *(of_sites if by_site else ()))]
     computed = _run_query(compiled, list(_inputs(compiled, sources)))
-    rows, ranges = computed.to_pylist(), Ranges(compiled)
+    rows, ranges = computed.to_pylist(), RangeSqlBuilder(compiled)
     names, headings = _names(compiled, by_site=by_site)
     texts: list[tuple[str, ...]] = []
     for row in rows:
@@ -136,7 +136,7 @@ def result_table(
     )
 
 
-def _table_one(compiled: CompiledQuestion, pooled: Pooled) -> ResultTable:
+def _table_one(compiled: CompiledPooledQuery, pooled: PooledResult) -> ResultTable:
     table = TableOne(compiled.terms, pooled)
     paper = paper_table(compiled.terms, pooled, table)
     with duckdb.connect(config=_SETTINGS) as database:
@@ -160,33 +160,35 @@ def _figure_rows(table: TableOne) -> Iterator[list[object]]:
                 yield [line.column, line.level, label, statistic, value, *bounds, sites, is_exact]
 
 
-def require_runs(compiled: CompiledQuestion) -> None:
+def require_runs(compiled: CompiledPooledQuery) -> None:
     """Raises: QuestionError: DuckDB cannot compute the expressions, whatever the sites answer."""
     unset = [part for _ in compiled.statistics for part in (None, None, True, True, "", 0)]
     _run_query(compiled, [[0, 0, ALL_SITES, 0, 0, True, *[None] * len(_group_types(compiled)), *unset]])
 
 
-def _measure(compiled: CompiledQuestion, statistic: Statistic) -> Column:
+def _measure(compiled: CompiledPooledQuery, statistic: Statistic) -> Column:
     return key_or_measure(compiled.terms, compiled.plan.figures[statistic.figure].column)
 
 
-def _value(compiled: CompiledQuestion, statistic: Statistic, cell: PooledCell) -> _Value:
+def _value(compiled: CompiledPooledQuery, statistic: Statistic, cell: PooledCell) -> _StatisticValue:
     if isinstance(cell, PooledCount):
-        return _Value(cell.low, cell.high, cell.exact)
+        return _StatisticValue(cell.low, cell.high, cell.exact)
     if isinstance(cell, PooledBins):
         if all(span.high == "0" for span in cell.spans):
-            return _Value(None, None, cell.exact)
+            return _StatisticValue(None, None, cell.exact)
         low, high = quantile_bounds(_measure(compiled, statistic), cell, statistic.share)
-        return _Value(low, high, low is not None and low == high)
+        return _StatisticValue(low, high, low is not None and low == high)
     number = quotient(cell, int(statistic.function.endswith("_samp")))
     if number is None:
-        return _Value(None, None, cell.exact)
+        return _StatisticValue(None, None, cell.exact)
     if statistic.function == "sum":
-        return _Value(cell.total, None, True)
-    return _Value(repr(math.sqrt(number) if statistic.function.startswith("stddev") else number), None, True)
+        return _StatisticValue(cell.total, None, True)
+    return _StatisticValue(
+        repr(math.sqrt(number) if statistic.function.startswith("stddev") else number), None, True
+    )
 
 
-def _inputs(compiled: CompiledQuestion, sources: Sequence[Pooled]) -> Iterator[list[object]]:
+def _inputs(compiled: CompiledPooledQuery, sources: Sequence[PooledResult]) -> Iterator[list[object]]:
     """The rows of the table `figures`, with the columns of `_input_types`."""
     for number, source in enumerate(sources):
         for place, row in enumerate(source.rows):
@@ -202,13 +204,13 @@ def _inputs(compiled: CompiledQuestion, sources: Sequence[Pooled]) -> Iterator[l
             yield [number, place, site, sites, asked, is_exact, *row.group, *parts]
 
 
-def _group_types(compiled: CompiledQuestion) -> list[str]:
+def _group_types(compiled: CompiledPooledQuery) -> list[str]:
     pairs = zip(bare_keys(compiled.terms, compiled.plan), compiled.plan.groups, strict=True)
     types = [(key or Column("bins", group.type)).sql_type for key, group in pairs]
     return [*types, "DOUBLE", "DOUBLE"] if compiled.is_histogram else types
 
 
-def _input_types(compiled: CompiledQuestion) -> dict[str, str]:
+def _input_types(compiled: CompiledPooledQuery) -> dict[str, str]:
     types = {"source": "INT", "place": "INT", "site": "VARCHAR", "sites": "BIGINT", "asked": "INT"}
     types["exact"] = "BOOLEAN"
     types |= {f"group_{place}": sql_type for place, sql_type in enumerate(_group_types(compiled))}
@@ -234,8 +236,8 @@ def _load(database: Any, types: Mapping[str, str], inputs: Sequence[Sequence[obj
     database.execute(f"CREATE TABLE figures AS SELECT {', '.join(columns)} FROM ({rows})")
 
 
-def _run_query(compiled: CompiledQuestion, inputs: Sequence[Sequence[object]]) -> Any:
-    ranges, items = Ranges(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
+def _run_query(compiled: CompiledPooledQuery, inputs: Sequence[Sequence[object]]) -> Any:
+    ranges, items = RangeSqlBuilder(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
     for place, (_, node) in enumerate(compiled.outputs):
         value = value_sql(node)
         if ranges.has_bounds(node):
@@ -252,13 +254,13 @@ def _run_query(compiled: CompiledQuestion, inputs: Sequence[Sequence[object]]) -
             database.execute(f"CREATE TABLE result AS {query} ORDER BY rank, source")
         except duckdb.Error as exc:
             problem = column_spelled(str(exc).partition("\n")[0].partition(". You might")[0][:200])
-            raise QuestionError(
+            raise PooledQueryError(
                 f"Cannot evaluate an expression in the query ({problem}). Correct the expression."
             ) from exc
         return pa.RecordBatchReader.from_stream(database.table("result")).read_all()
 
 
-def _names(compiled: CompiledQuestion, *, by_site: bool) -> tuple[dict[str, str], tuple[str, ...]]:
+def _names(compiled: CompiledPooledQuery, *, by_site: bool) -> tuple[dict[str, str], tuple[str, ...]]:
     """The names of the computed columns in the result, and the headings. A name that is taken gets a number."""
     names = {"site": "site"} if by_site else {}
     headings, taken = [*names], {*names, "sites", "exact"}
@@ -271,7 +273,7 @@ def _names(compiled: CompiledQuestion, *, by_site: bool) -> tuple[dict[str, str]
         taken.update((name + suffix).casefold() for suffix in suffixes)
         return name
 
-    ranges = Ranges(compiled)
+    ranges = RangeSqlBuilder(compiled)
     endings = [("", "_low", "_high") if ranges.has_bounds(node) else ("",) for _, node in compiled.outputs]
     # A name that the question gives wins over the name of a column of sites.
     chosen = [take(wanted, endings[place]) for place, (wanted, _) in enumerate(compiled.outputs)]
@@ -284,12 +286,12 @@ def _names(compiled: CompiledQuestion, *, by_site: bool) -> tuple[dict[str, str]
 
 
 def _cells_of(
-    compiled: CompiledQuestion, node: Node, cells: Sequence[PooledCell]
+    compiled: CompiledPooledQuery, node: SqlNode, cells: Sequence[PooledCell]
 ) -> list[tuple[Statistic, PooledCell]]:
     return [(compiled.statistics[place], cells[place]) for place in map(int, node.texts("statistic"))]
 
 
-def _cell_text(ranges: Ranges, place: int, row: Mapping[str, Any], source: Pooled) -> str:
+def _cell_text(ranges: RangeSqlBuilder, place: int, row: Mapping[str, Any], source: PooledResult) -> str:
     node = ranges.compiled.outputs[place][1]
     cells = [cell for _, cell in _cells_of(ranges.compiled, node, source.rows[int(row["place"])].cells)]
     basis = basis_text(cells[0], len(source.sites) + len(source.missing)) if cells else ""
@@ -316,7 +318,7 @@ def _plain(value: object) -> str:
 
 
 def _notes(
-    compiled: CompiledQuestion, pooled: Pooled, rows: Sequence[Any], texts: Sequence[Sequence[str]]
+    compiled: CompiledPooledQuery, pooled: PooledResult, rows: Sequence[Any], texts: Sequence[Sequence[str]]
 ) -> Iterator[str]:
     if any(statistic.function == "quantile" for statistic in compiled.statistics):
         yield QUANTILES_NOTE

@@ -32,7 +32,7 @@ _SPELLINGS: Final = (
 
 
 @dataclass(slots=True)
-class Ledger:
+class RowLedger:
     """All rows that a table has ever had, by their numbers.
 
     Attributes:

@@ -20,27 +20,27 @@ import msgspec
 import numpy as np
 
 from comity.node.client import (
-    InputForm,
+    CodedReason,
+    InputSpec,
     NodeError,
-    OutputForm,
+    OutputSpec,
     PermittedOutput,
-    ReadForm,
-    StepForm,
-    TermForm,
+    ReadRequest,
+    StepRequest,
 )
 from comity.node.client.runner_pipe import (
-    CheckOffer,
-    Done,
+    CheckOfferJob,
     Job,
-    MakeAnswer,
+    JobResult,
     OfferedData,
-    Recall,
-    Remember,
+    RebuildHistoryJob,
+    RecordResponseJob,
     RunnerSettings,
+    SiteResponseJob,
 )
 from comity.protocol.decision_inputs.extracts import extract_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.aggregates import PADDED_SIZE, QuestionError
+from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError
 from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, ORCHESTRATOR
 from comity.protocol.serialization.identifiers import member_of
 from comity.steps.agent_queries import extracts
@@ -48,7 +48,7 @@ from comity.steps.agent_queries.runner import Runner, main
 from comity.steps.enforcement.column_names import any_case, as_permitted
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.errors import StepError, StepRefused
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.pooling import recording
 from comity.steps.pooling.column_conversion import read_offered
 from comity.steps.pooling.compiler import compile_question
@@ -56,8 +56,8 @@ from comity.steps.pooling.disclosure_checks import draft_answer, in_fifth_editio
 from comity.steps.pooling.layers import GROUPS, PERSONS
 from comity.steps.pooling.leading_zeros import require_same_zeros
 from comity.steps.pooling.offer_warnings import describe_risks
-from comity.steps.pooling.response_history import Memory
-from comity.steps.pooling.site_table import Cut, SiteTable, digest_of
+from comity.steps.pooling.response_history import ResponseHistory
+from comity.steps.pooling.site_table import DataCut, SiteTable, digest_of
 from comity.steps.pooling.spans import FIGURES_MAX
 from comity.steps.pooling.time_zones import require_zone
 from comity.steps.storage.disk.asset_folder import actuation_beside
@@ -78,14 +78,14 @@ _POSITION: Final = "comity_row_position"
 
 
 @dataclass(frozen=True, slots=True)
-class _Loaded:
+class _CachedExtract:
     """An extract in memory. `basis` stands for all that it was made from, and the node has admitted `reads`."""
 
     basis: bytes
     table: SiteTable
     stamp: str
     columns: list[str]
-    reads: list[ReadForm]
+    reads: list[ReadRequest]
     digest: str
 
 
@@ -94,52 +94,52 @@ class SiteRunner(Runner):
 
     def __init__(self, settings: RunnerSettings) -> None:
         super().__init__(settings)
-        self._loaded: dict[bytes, _Loaded] = {}
-        self._memories: dict[str, Memory] = {}
+        self._loaded: dict[bytes, _CachedExtract] = {}
+        self._memories: dict[str, ResponseHistory] = {}
         self._file: Any = None
         """The offered file, if this job has read it."""
         self._makes_cut = False
 
-    def _work(self, job: Job) -> Done:
+    def _work(self, job: Job) -> JobResult:
         try:
             match job:
-                case CheckOffer():
+                case CheckOfferJob():
                     return self._check(job)
-                case Recall():
+                case RebuildHistoryJob():
                     return self._recall(job)
-                case MakeAnswer():
+                case SiteResponseJob():
                     return self._answer(job)
-                case Remember():
-                    return Done() if self._remember(job) else Done("copy_outdated")
+                case RecordResponseJob():
+                    return JobResult() if self._remember(job) else JobResult("copy_outdated")
                 case _:
                     return super()._work(job)
-        except QuestionError as exc:
-            return Done("question_refused", str(exc))
+        except PooledQueryError as exc:
+            return JobResult("question_refused", str(exc))
         except StepError as exc:
-            return Done("not_permitted" if exc.retryable else "offer_refused", str(exc))
+            return JobResult("not_permitted" if exc.retryable else "offer_refused", str(exc))
         except ConfigError as exc:
-            return Done("offer_refused", str(exc))
+            return JobResult("offer_refused", str(exc))
         finally:
             self._file, self._makes_cut = None, False
 
-    def _memory(self, data: OfferedData) -> Memory | None:
+    def _memory(self, data: OfferedData) -> ResponseHistory | None:
         """None if the memory is lost or full."""
         if data.memory in self._memories and not Path(data.memory).exists():
             self._memories.pop(data.memory).close()
         if data.memory not in self._memories:
-            if (memory := Memory.open(Path(data.memory), data.key)) is None:
+            if (memory := ResponseHistory.open(Path(data.memory), data.key)) is None:
                 return None
             self._memories[data.memory] = memory
         return None if self._memories[data.memory].is_full else self._memories[data.memory]
 
-    def _check(self, job: CheckOffer) -> Done:
+    def _check(self, job: CheckOfferJob) -> JobResult:
         data = job.data
         require_zone(data.form.time_zone)
         if job.new_memory:
             Path(data.memory).unlink(missing_ok=True)
             self._memory(data)
             self._loaded.clear()
-            Memory.create(Path(data.memory))
+            ResponseHistory.create(Path(data.memory))
         if job.new_cut:
             self._loaded.clear()
         self._makes_cut = job.new_cut
@@ -154,7 +154,7 @@ class SiteRunner(Runner):
             for name in empty
             if table.rows
         ]
-        return Done(
+        return JobResult(
             misfits=[*misfits, _LACKS_CUT] if table.lacks_cut else misfits,
             message=binary
             and f"Sums and means are not returned for {binary}, because the sum of a column with only two"
@@ -182,7 +182,9 @@ class SiteRunner(Runner):
         return {name: figures for name, figures in held.items() if figures}
 
     def _table_without_question(self, data: OfferedData) -> SiteTable:
-        form = StepForm(ORCHESTRATOR, secrets.token_hex(8), "offer", data.terms.name, self._context.code, [])
+        form = StepRequest(
+            ORCHESTRATOR, secrets.token_hex(8), "offer", data.terms.name, self._context.code, []
+        )
         try:
             course = self._begin_step(data, replace(form, purpose=data.purpose))
         except NodeError as exc:
@@ -192,28 +194,30 @@ class SiteRunner(Runner):
             course = self._begin_step(data, form)
         return self._table(course, data)
 
-    def _recall(self, job: Recall) -> Done:
+    def _recall(self, job: RebuildHistoryJob) -> JobResult:
         table, memory = self._table_without_question(job.data), self._memory(job.data)
         if memory is None:
-            return Done(lacks_memory=True)
+            return JobResult(lacks_memory=True)
         for sql in job.questions:
             # The terms may have changed since the question.
-            with suppress(QuestionError):
+            with suppress(PooledQueryError):
                 plan = compile_question(sql, [job.data.terms]).plan
                 memory.hold("recalled", draft_answer(table, plan, job.least_group, memory).entry)
                 memory.commit("recalled")
-        return Done()
+        return JobResult()
 
-    def _answer(self, job: MakeAnswer) -> Done:
+    def _answer(self, job: SiteResponseJob) -> JobResult:
         data = job.data
         plan = compile_question(job.sql, [data.terms]).plan
         if lacking := set(plan.columns).intersection(data.form.lacks):
-            raise QuestionError(f"The site does not offer column {min(lacking)}.")
+            raise PooledQueryError(f"The site does not offer column {min(lacking)}.")
         output = recording.output_form(
             job.asset, ANSWER_TYPE, plan, data.form.columns if data.is_governed else {}
         )
         run = f"{hashlib.sha256(job.asset.encode()).hexdigest()[:16]}-{job.generation}"
-        form = StepForm(ORCHESTRATOR, run, "answer", plan.table, job.question, [output], purpose=job.purpose)
+        form = StepRequest(
+            ORCHESTRATOR, run, "answer", plan.table, job.question, [output], purpose=job.purpose
+        )
         course = self._begin_step(data, replace(form, revision=job.offer, configuration=job.offer))
         table, memory = self._table(course, data), self._memory(data)
         if table.lacks_cut:
@@ -223,7 +227,7 @@ class SiteRunner(Runner):
                 raise ConfigError(misfit)
         try:
             draft = draft_answer(table, plan, job.least_group, memory, let_go=job.let_go)
-        except QuestionError as exc:
+        except PooledQueryError as exc:
             # Even the size of an answer waits for its approval.
             raise ConfigError(str(exc)) if job.needs_approval else exc from None
         answer = in_fifth_edition(draft.answer) if job.is_fifth_edition else draft.answer
@@ -233,24 +237,24 @@ class SiteRunner(Runner):
         version, file = recording.record(course, course.permitted(job.asset, ""), file, ANSWER_TYPE)
         # The names of small groups are values of the table.
         withheld = [] if course.has_sealed else draft.withheld
-        return Done(version=version, file=file, lacks_memory=memory is None, withheld=withheld)
+        return JobResult(version=version, file=file, lacks_memory=memory is None, withheld=withheld)
 
-    def _remember(self, job: Remember) -> bool:
+    def _remember(self, job: RecordResponseJob) -> bool:
         """An answer that was made without the memory has only ranges. It may leave while the memory is still lost."""
         memory = self._memory(job.data)
         return job.lacks_memory if memory is None else memory.commit(job.digest)
 
-    def _begin_step(self, data: OfferedData, form: StepForm) -> Course:
+    def _begin_step(self, data: OfferedData, form: StepRequest) -> StepLifecycle:
         """Add the extract to a step, have it decided, and begin its work."""
         outputs, columns = list(form.outputs), self._columns(data)
         if data.is_governed:
             # A file has no version, so its classes and its coalitions reach the answer through the extract.
             outputs = [replace(output, reads=None if data.table else [data.asset]) for output in outputs]
             outputs.insert(
-                0, OutputForm(_extract_name(data), "", columns, EXTRACT_TYPE, reversible=True, samples=False)
+                0, OutputSpec(_extract_name(data), "", columns, EXTRACT_TYPE, reversible=True, samples=False)
             )
         inputs = [
-            InputForm(data.asset, partition) for partition in (data.table.partitions if data.table else ())
+            InputSpec(data.asset, partition) for partition in (data.table.partitions if data.table else ())
         ]
         step = replace(
             form,
@@ -275,7 +279,7 @@ class SiteRunner(Runner):
                 f"Step {step.step} was refused: {permit_requests.listed(causes)}.", causes, answer
             )
         assets = {output.asset for output in step.outputs}
-        course = Course(self._client, step, answer, copied_from=assets, sealable=assets)
+        course = StepLifecycle(self._client, step, answer, copied_from=assets, sealable=assets)
         for asset in assets - {_extract_name(data)}:
             met = course.permitted(_extract_name(data), "").obligations if data.is_governed else []
             recording.require_whole(course, course.permitted(asset, ""), met)
@@ -299,7 +303,7 @@ class SiteRunner(Runner):
             self._file = read_offered(Path(data.form.file), data.form.encoding)
         return self._file
 
-    def _table(self, course: Course, data: OfferedData) -> SiteTable:
+    def _table(self, course: StepLifecycle, data: OfferedData) -> SiteTable:
         """The extract under the step's permit. A kept one serves only if it would be made in the same way now."""
         begun = course.begun(course.permitted(_extract_name(data), "")) if data.is_governed else None
         permitted, memory = begun.permitted if begun else None, self._memory(data)
@@ -315,10 +319,10 @@ class SiteRunner(Runner):
             del self._loaded[old]
         if begun is not None:
             measured = MeasuredVersion(loaded.digest, PADDED_SIZE, EXTRACT_TYPE, 0)
-            begun.discard(measured, TermForm("extract_served"), passed=True)
+            begun.discard(measured, CodedReason("extract_served"), passed=True)
         return loaded.table
 
-    def _is_reusable(self, loaded: _Loaded, basis: bytes, course: Course) -> bool:
+    def _is_reusable(self, loaded: _CachedExtract, basis: bytes, course: StepLifecycle) -> bool:
         if loaded.basis != basis:
             return False
         return all(
@@ -326,8 +330,8 @@ class SiteRunner(Runner):
         )
 
     def _load(
-        self, course: Course, data: OfferedData, permitted: PermittedOutput | None, basis: bytes
-    ) -> _Loaded:
+        self, course: StepLifecycle, data: OfferedData, permitted: PermittedOutput | None, basis: bytes
+    ) -> _CachedExtract:
         extract, form, versions = extracts.Extract(self._folder, in_memory=True), data.form, data.table
         source: Any
         if versions is None:
@@ -347,11 +351,13 @@ class SiteRunner(Runner):
             require_same_zeros(source, permitted)
         positions, kept = kept[_POSITION].combine_chunks(), kept.drop_columns([_POSITION])
         memory, zone = self._memory(data), form.time_zone
-        cut = Cut(data.cut, self._makes_cut) if data.cut else None
+        cut = DataCut(data.cut, self._makes_cut) if data.cut else None
         table = SiteTable(
             source, kept, positions, data.terms, form.columns, form.values, memory, zone=zone, cut=cut
         )
-        return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, digest_of(kept))
+        return _CachedExtract(
+            basis, table, data.stamp, list(source.column_names), extract.reads, digest_of(kept)
+        )
 
 
 def _extract_name(data: OfferedData) -> str:

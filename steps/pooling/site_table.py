@@ -16,14 +16,14 @@ import duckdb
 import msgspec
 from msgspec.structs import replace
 
-from comity.protocol.pooling.aggregates import GROUPS_MAX, Plan, QuestionError
-from comity.protocol.pooling.terms import Terms
-from comity.steps.pooling.column_conversion import FittedColumns, fit, site_name
-from comity.steps.pooling.layers import Array, Cells, mixed, np
+from comity.protocol.pooling.aggregates import GROUPS_MAX, PooledQueryError, QueryPlan
+from comity.protocol.pooling.terms import TableTerms
+from comity.steps.pooling.column_conversion import ConvertedColumns, fit, site_name
+from comity.steps.pooling.layers import Array, GroupedRows, mixed, np
 from comity.steps.pooling.measures import Measure
 from comity.steps.pooling.offered_files import assumed_encoding
 from comity.steps.pooling.relations import NumericColumn, RelationFinder
-from comity.steps.pooling.response_history import Memory, NumberedVersion, Numbering
+from comity.steps.pooling.response_history import NumberedVersion, ResponseHistory, RowNumbering
 from comity.steps.pooling.row_numbers import value_hashes
 from comity.steps.pooling.time_zones import other_days, zone_used
 from comity.steps.tables.arrow import Table, without_views
@@ -42,7 +42,7 @@ _SETTINGS: Final[dict[str, Any]] = {
 }
 
 
-class Cut(NamedTuple):
+class DataCut(NamedTuple):
     """The data cut of an offer. If it `is_new`, it is made of the present rows."""
 
     name: str
@@ -68,15 +68,15 @@ class SiteTable:
         source: Table,
         kept: Table,
         positions: Any,
-        terms: Terms,
+        terms: TableTerms,
         columns: Mapping[str, str],
         values: Mapping[str, Mapping[str, str]],
-        memory: Memory | None,
+        memory: ResponseHistory | None,
         *,
         zone: str = "",
-        cut: Cut | None = None,
+        cut: DataCut | None = None,
     ) -> None:
-        def fitted_in(zone: str) -> FittedColumns:
+        def fitted_in(zone: str) -> ConvertedColumns:
             timed = with_spark_zone(kept, source.schema) if zone else kept
             return fit(timed, replace(terms, person=None), columns, values, zone)
 
@@ -88,7 +88,7 @@ class SiteTable:
             return False
 
         self.terms, self.misfits, self.assumptions = terms, dict[str, str](), list[str]()
-        self.numbering: Numbering | None = None
+        self.numbering: RowNumbering | None = None
         self.is_unrecognised = False
         places = np.asarray(positions, np.int64)
         person, numbers = (
@@ -106,7 +106,7 @@ class SiteTable:
         order = np.argsort(person, kind="stable")
         self.person, self.numbers = person[order].astype(np.int32), numbers[order].astype(np.int32)
         self.mixed_numbers = mixed(self.numbers).view(np.int64)
-        self.all_rows = Cells(np.arange(self.rows), np.ones(self.rows, np.uint8), self.person, 2)
+        self.all_rows = GroupedRows(np.arange(self.rows), np.ones(self.rows, np.uint8), self.person, 2)
         self.filled: dict[str, Array] = {}
         self.measures: dict[str, Measure] = {}
         self._cells: dict[str, Any] = {}
@@ -148,7 +148,7 @@ class SiteTable:
         source: Table,
         columns: Mapping[str, str],
         values: Mapping[str, Mapping[str, str]],
-        memory: Memory | None,
+        memory: ResponseHistory | None,
         zone: str,
         has_same_days: Callable[[str], bool],
     ) -> tuple[Array, Array]:
@@ -180,7 +180,7 @@ class SiteTable:
             memory.keep_version(NumberedVersion(digest, numbered[0], *as_bytes))
         return person, numbers
 
-    def _in_cut(self, cut: Cut, memory: Memory | None, numbers: Array) -> Array:
+    def _in_cut(self, cut: DataCut, memory: ResponseHistory | None, numbers: Array) -> Array:
         """Whether the data cut has each row. It has none if the memory does not know it."""
         by_number = None
         if memory and self.numbering:
@@ -192,7 +192,7 @@ class SiteTable:
         return by_number[numbers]
 
     def _hashes(
-        self, source: Table, ids: Any, columns: Mapping[str, str], memory: Memory
+        self, source: Table, ids: Any, columns: Mapping[str, str], memory: ResponseHistory
     ) -> tuple[dict[str, Array], str]:
         """The hashes by which the memory recognises rows, and the name of the person's column."""
         offered = [name for column in self.terms.names if (name := site_name(source, column, columns))]
@@ -210,7 +210,7 @@ class SiteTable:
                 hashes[name] = value_hashes(cells, memory.key)
         return hashes, person
 
-    def grouped(self, plan: Plan) -> tuple[Cells, list[Any]]:
+    def grouped(self, plan: QueryPlan) -> tuple[GroupedRows, list[Any]]:
         """The rows that pass a plan's filter in their groups, and for each part of a group its text in each row.
 
         The groups are ordered by their texts, with missing values last.
@@ -233,7 +233,7 @@ class SiteTable:
                 cell, distinct = pd.factorize(cell, sort=True)
                 end = len(distinct)
             texts.append(pa.DictionaryArray.from_arrays(places, labels, safe=False))
-        return Cells.ordered(rows, cell + 1, self.person[rows], end + 1), texts
+        return GroupedRows.ordered(rows, cell + 1, self.person[rows], end + 1), texts
 
     def _evaluated(self, sql: str) -> tuple[Any, Array]:
         """The results of an expression, and for each row the place of its result."""
@@ -251,7 +251,7 @@ class SiteTable:
             results = pa.table(self._database.from_arrow(pa.table(arguments)).project(sql).arrow())
         except (duckdb.Error, pa.ArrowException, OSError):
             # DuckDB's message may quote a value.
-            raise QuestionError(
+            raise PooledQueryError(
                 "The site could not evaluate a filter or GROUP BY expression. Simplify the expression."
             ) from None
         return results.column(0).combine_chunks(), places

@@ -15,8 +15,17 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec import msgpack
 
-from comity.steps.pooling.layers import Array, Kind, Layer, distinct_pairs, mixed, np, ranks_in, unpacked
-from comity.steps.pooling.spans import EMPTY, FIGURES_MAX, Growth, Span, Vectors
+from comity.steps.pooling.layers import (
+    AggregateKind,
+    AggregateLayer,
+    Array,
+    distinct_pairs,
+    mixed,
+    np,
+    ranks_in,
+    unpacked,
+)
+from comity.steps.pooling.spans import EMPTY, FIGURES_MAX, AggregateVectors, Span, SpanExtension
 from comity.steps.tables.pandas_types import pd
 
 ATOMS_MAX: Final = 50_000
@@ -25,23 +34,23 @@ WATCHED_GROUPS: Final = 20
 """A sample has so many least groups of persons from each figure, if it has them: 100 persons by default."""
 _ROWS_OF_PERSON: Final = 16
 """A figure whose rows in the sample would be enough for persons with so many rows needs no further persons."""
-_FigureName: TypeAlias = tuple[bytes, bytes, int]
+_AggregateId: TypeAlias = tuple[bytes, bytes, int]
 """The arrays that a layer names, and one of its cells."""
 
 
-class Store(Protocol):
+class SpanStore(Protocol):
     """The parts of a memory that spans need."""
 
     key: bytes
     drafted_spans: dict[bytes, DraftedSpan]
 
-    def layers(self, ledger: int) -> list[Layer]: ...
+    def layers(self, ledger: int) -> list[AggregateLayer]: ...
     def cached_span(self, name: bytes) -> dict[str, Array]: ...
     def cache_span(self, name: bytes, arrays: dict[str, Array]) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
+class LedgerContext:
     """The rows of a table in a memory.
 
     Attributes:
@@ -58,7 +67,7 @@ class Context:
 
 
 @dataclass(frozen=True, slots=True)
-class _Watch:
+class _WatchedPersons:
     """The watched persons: a keyed sample of `share` and those `added`, without those set `aside`."""
 
     share: float = 1.0
@@ -66,11 +75,11 @@ class _Watch:
     aside: Array = field(default_factory=lambda: np.zeros(0, np.int64))
 
 
-class _State(NamedTuple):
+class _SpanState(NamedTuple):
     """The span of the first `layers` layers of its kind. `has_failed` if those layers fail the test together."""
 
     span: Span
-    watch: _Watch
+    watch: _WatchedPersons
     layers: int
     has_failed: bool = False
 
@@ -78,19 +87,19 @@ class _State(NamedTuple):
 class DraftedSpan(NamedTuple):
     """The span of a draft. It saves the work of growing `state` again, if just its `figures` leave."""
 
-    state: _State
-    figures: set[_FigureName]
+    state: _SpanState
+    figures: set[_AggregateId]
 
 
-def _needs_sample(watch: _Watch, growth: Growth) -> bool:
+def _needs_sample(watch: _WatchedPersons, growth: SpanExtension) -> bool:
     return watch.share == 1 and growth.atoms > ATOMS_MAX
 
 
-def span_name(ledger: int, person: int | None, least: int, kind: Kind) -> bytes:
+def span_name(ledger: int, person: int | None, least: int, kind: AggregateKind) -> bytes:
     return hashlib.sha256(msgpack.encode([ledger, person, least, kind])).digest()
 
 
-class Spans:
+class SpanBuilder:
     """The span of one kind of figure. `amounts` stands in for those of a layer of Comity 0.4 that names none.
 
     `history` replaces the store's layers of this kind. The span is cached, so that list may only grow at its end.
@@ -98,13 +107,13 @@ class Spans:
 
     def __init__(
         self,
-        store: Store,
-        context: Context,
-        kind: Kind,
+        store: SpanStore,
+        context: LedgerContext,
+        kind: AggregateKind,
         amounts: bytes,
         *,
         is_fresh: bool = False,
-        history: list[Layer] | None = None,
+        history: list[AggregateLayer] | None = None,
     ) -> None:
         self._store, self._context, self._kind, self._amounts = store, context, kind, amounts
         self._salt = np.frombuffer(hmac.digest(store.key, b"spans", "sha256"), "<i8")
@@ -119,7 +128,7 @@ class Spans:
     def is_empty(self) -> bool:
         return not self._layers
 
-    def verdicts(self, layers: Sequence[Layer], precedence: Sequence[Array]) -> list[Array]:
+    def verdicts(self, layers: Sequence[AggregateLayer], precedence: Sequence[Array]) -> list[Array]:
         """For each layer, the verdict on each exact cell. Cells are tried by falling precedence. Nothing is added."""
         state, known = self.current(), self._figures_in(self._layers)
         watch, verdicts = (
@@ -128,7 +137,7 @@ class Spans:
         )
         while True:
             if watch is not state.watch:
-                state = self._kept(self._settled(self._grown(_State(EMPTY, watch, 0))))
+                state = self._kept(self._settled(self._grown(_SpanState(EMPTY, watch, 0))))
             watched = self._watched(state.watch)[self._context.owners]
             news = [self._vectors(layer, watched, state.span.left, known) for layer in layers]
             if not any(len(cells) for cells, _ in news):
@@ -151,10 +160,10 @@ class Spans:
             )
         return verdicts
 
-    def current(self) -> _State:
+    def current(self) -> _SpanState:
         """The span of all layers that have left. It passes the test."""
         state, drafted = (
-            self._cached() or _State(EMPTY, _Watch(), 0),
+            self._cached() or _SpanState(EMPTY, _WatchedPersons(), 0),
             self._store.drafted_spans.get(self._name),
         )
         if state.layers == len(self._layers):
@@ -163,16 +172,16 @@ class Spans:
             return self._kept(drafted.state._replace(layers=len(self._layers)))
         return self._kept(self._settled(self._grown(state)))
 
-    def _figures_of(self, layer: Layer, is_chosen: Array) -> list[_FigureName]:
+    def _figures_of(self, layer: AggregateLayer, is_chosen: Array) -> list[_AggregateId]:
         return [(layer.planes, layer.amounts, cell) for cell in np.flatnonzero(is_chosen).tolist()]
 
-    def _figures_in(self, layers: Sequence[Layer]) -> set[_FigureName]:
+    def _figures_in(self, layers: Sequence[AggregateLayer]) -> set[_AggregateId]:
         return {figure for layer in layers for figure in self._figures_of(layer, layer.exact)}
 
-    def _growth(self, span: Span, vectors: Sequence[Vectors]) -> Growth:
-        return Growth(span, vectors, self._context.owners, self._context.least)
+    def _growth(self, span: Span, vectors: Sequence[AggregateVectors]) -> SpanExtension:
+        return SpanExtension(span, vectors, self._context.owners, self._context.least)
 
-    def _grown(self, state: _State) -> _State:
+    def _grown(self, state: _SpanState) -> _SpanState:
         span, watched = state.span, self._watched(state.watch)[self._context.owners]
         known, has_failed = self._figures_in(self._layers[: state.layers]), state.has_failed
         for layer in self._layers[state.layers :]:
@@ -182,24 +191,24 @@ class Spans:
                 continue
             growth = self._growth(span, [vectors])
             if _needs_sample(state.watch, growth):
-                return self._grown(_State(EMPTY, self._sample(state.watch, []), 0))
+                return self._grown(_SpanState(EMPTY, self._sample(state.watch, []), 0))
             has_failed |= bool(growth.add(np.arange(len(cells)), has_left=True).any())
             span = growth.span()
-        return _State(span, state.watch, len(self._layers), has_failed or len(state.watch.aside) > 0)
+        return _SpanState(span, state.watch, len(self._layers), has_failed or len(state.watch.aside) > 0)
 
-    def _settled(self, state: _State) -> _State:
+    def _settled(self, state: _SpanState) -> _SpanState:
         """Set persons aside until the test passes: for a memory of Comity 0.4, an officer's leave, or a larger k."""
         while len(state.span.prints) < FIGURES_MAX:
             exposed, aside = self._growth(state.span, []).exposed_persons(), state.watch.aside
             if not len(exposed):
                 break
             watch = replace(state.watch, aside=np.append(aside, exposed[: 1 + len(aside) // 4]))
-            state = self._grown(_State(EMPTY, watch, 0))
+            state = self._grown(_SpanState(EMPTY, watch, 0))
         return state
 
     # The sample
 
-    def _watch_for(self, watch: _Watch, layers: Sequence[Layer]) -> _Watch:
+    def _watch_for(self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]) -> _WatchedPersons:
         """The same watch, unless these layers alone have too many atoms, or a figure with too few watched persons."""
         if watch.share == 1:
             if math.prod(layer.end for layer in layers) <= ATOMS_MAX:
@@ -210,7 +219,7 @@ class Spans:
             return watch if len(pd.unique(signature)) <= ATOMS_MAX else self._sample(watch, layers)
         if len(watch.added) > ATOMS_MAX:
             return watch
-        watched = self._watched(replace(watch, aside=_Watch().aside))
+        watched = self._watched(replace(watch, aside=_WatchedPersons().aside))
         for layer in layers:
             cells, persons = self._persons_of_small_cells(layer, watch.share)
             # Each change builds the span again, so a quarter of the wanted persons is enough.
@@ -219,7 +228,7 @@ class Spans:
                 return self._sample(watch, layers)
         return watch
 
-    def _sample(self, watch: _Watch, layers: Sequence[Layer]) -> _Watch:
+    def _sample(self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]) -> _WatchedPersons:
         share = min(watch.share, ATOMS_MAX / len(self._context.owners), 0.5)
         lots, added = self._lots(), [watch.added]
         for layer in layers if watch.share < 1 else (*self._layers, *layers):
@@ -230,14 +239,14 @@ class Spans:
         persons = persons[lots[persons] >= share]
         return replace(watch, share=share, added=persons[np.argsort(lots[persons])][: ATOMS_MAX + 1])
 
-    def _persons_of_small_cells(self, layer: Layer, share: float) -> tuple[Array, Array]:
+    def _persons_of_small_cells(self, layer: AggregateLayer, share: float) -> tuple[Array, Array]:
         return self._persons_in(layer, layer.exact & (layer.sizes * share < _ROWS_OF_PERSON * self._wanted))
 
     def _lots(self) -> Array:
         """A secret number between 0 and 1 for each person."""
         return mixed(np.arange(len(self._context.owners) + 1) ^ self._salt[0]) / 2.0**64
 
-    def _watched(self, watch: _Watch) -> Array:
+    def _watched(self, watch: _WatchedPersons) -> Array:
         """Whether each person is watched."""
         watched = (
             self._lots() < watch.share if watch.share < 1 else np.ones(len(self._context.owners) + 1, bool)
@@ -248,10 +257,10 @@ class Spans:
 
     # Vectors
 
-    def _labels(self, layer: Layer) -> Array:
+    def _labels(self, layer: AggregateLayer) -> Array:
         return unpacked(self._context.read(layer.planes), layer.end, len(self._context.owners))
 
-    def _persons_in(self, layer: Layer, is_chosen: Array) -> tuple[Array, Array]:
+    def _persons_in(self, layer: AggregateLayer, is_chosen: Array) -> tuple[Array, Array]:
         """Each of some cells with each of its persons."""
         labels = self._labels(layer)
         rows = np.flatnonzero(is_chosen.take(labels) & (self._context.owners > 0))
@@ -269,15 +278,15 @@ class Spans:
         return self._secrets[amounts]
 
     def _vectors(
-        self, layer: Layer, watched: Array, left: Array, known: set[_FigureName]
-    ) -> tuple[Array, Vectors]:
+        self, layer: AggregateLayer, watched: Array, left: Array, known: set[_AggregateId]
+    ) -> tuple[Array, AggregateVectors]:
         """The exact cells of a layer that have not left before, and their vectors on the watched row numbers.
 
         `known` only saves time.
         """
         if known.issuperset(self._figures_of(layer, layer.exact)):
             nothing = np.zeros(0, np.int64)
-            return nothing, Vectors(nothing, nothing, nothing)
+            return nothing, AggregateVectors(nothing, nothing, nothing)
         coordinates, real, imaginary = self._coordinates(layer.amounts or self._amounts)
         if self._kind.unit == "persons":
             cells, persons = self._persons_in(layer, layer.exact)
@@ -290,22 +299,22 @@ class Spans:
         is_new = layer.exact & ~np.isin(prints, left)
         is_pair = is_new.take(cells) & watched[rows]
         figure = (np.cumsum(is_new) - 1).astype(np.int32).take(cells[is_pair])
-        return np.flatnonzero(is_new), Vectors(figure, coordinates[rows][is_pair], prints[is_new])
+        return np.flatnonzero(is_new), AggregateVectors(figure, coordinates[rows][is_pair], prints[is_new])
 
     # The cache
 
-    def _cached(self) -> _State | None:
+    def _cached(self) -> _SpanState | None:
         arrays = {} if self._is_fresh else self._store.cached_span(self._name)
         if not arrays:
             return None
         layers, rows, owners_crc = arrays["basis"].tolist()
         if zlib.crc32(self._context.owners[:rows]) != owners_crc:
             return None
-        watch = _Watch(float(arrays["share"][0]), arrays["added"], arrays["aside"])
+        watch = _WatchedPersons(float(arrays["share"][0]), arrays["added"], arrays["aside"])
         has_failed = bool(np.any(arrays.get("failed", False)))
-        return _State(Span(*(arrays[name] for name in Span._fields)), watch, layers, has_failed)
+        return _SpanState(Span(*(arrays[name] for name in Span._fields)), watch, layers, has_failed)
 
-    def _kept(self, state: _State) -> _State:
+    def _kept(self, state: _SpanState) -> _SpanState:
         if not self._is_fresh:
             owners, watch = self._context.owners, state.watch
             basis = np.array([state.layers, len(owners), zlib.crc32(owners)])

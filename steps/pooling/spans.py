@@ -10,7 +10,7 @@ from enum import IntEnum
 from functools import cached_property, partial
 from typing import Final, NamedTuple
 
-from comity.steps.pooling.isolation import Isolation
+from comity.steps.pooling.isolation import IsolationCheck
 from comity.steps.pooling.layers import Array, mixed, np
 from comity.steps.tables.pandas_types import pd
 
@@ -27,13 +27,13 @@ _DOUBTFUL: Final = 1e-4
 _SAME_PRINT: Final = 1e-6
 
 
-class Verdict(IntEnum):
+class IsolationVerdict(IntEnum):
     PASSES = 0
     ISOLATES = 1
     FULL = 2
 
 
-class Vectors(NamedTuple):
+class AggregateVectors(NamedTuple):
     """Some figures: each pair of a figure's place and a watched coordinate, and the fingerprint of each figure.
 
     A coordinate is a row number, times 2**32, plus the hash of a value. A fingerprint is the sum of a secret complex
@@ -76,10 +76,10 @@ EMPTY: Final = Span(
 )
 
 
-class Growth:
+class SpanExtension:
     """A span whose atoms are split by some further figures. The figures are numbered through all of their layers."""
 
-    def __init__(self, span: Span, layers: Sequence[Vectors], owners: Array, least: int) -> None:
+    def __init__(self, span: Span, layers: Sequence[AggregateVectors], owners: Array, least: int) -> None:
         self._span, self._owners, self._least = span, owners, least
         self._coordinates, places = _placed(span.coordinates, layers, len(owners))
         # A coordinate that no earlier figure has gets the atom after the last one.
@@ -118,8 +118,8 @@ class Growth:
         return members
 
     @cached_property
-    def _isolation(self) -> Isolation:
-        return Isolation(self._atom, self._owners[self._coordinates >> 32], self.atoms, self._least)
+    def _isolation(self) -> IsolationCheck:
+        return IsolationCheck(self._atom, self._owners[self._coordinates >> 32], self.atoms, self._least)
 
     def add(self, order: Array, *, has_left: bool = False) -> Array:
         """Add each figure in turn, if it passes. Returns the verdicts by figure. One that `has_left` is not tested."""
@@ -138,11 +138,13 @@ class Growth:
                 if square < _ZERO:
                     # It is derivable on the watched coordinates. On the others it may not be.
                     lacking = self._new_prints[figure] + weights[place] @ self._prints
-                    verdicts[figure] = Verdict.PASSES if abs(lacking) < _SAME_PRINT else Verdict.ISOLATES
+                    verdicts[figure] = (
+                        IsolationVerdict.PASSES if abs(lacking) < _SAME_PRINT else IsolationVerdict.ISOLATES
+                    )
                 elif self._rank >= rank_max:
-                    verdicts[figure] = Verdict.FULL
+                    verdicts[figure] = IsolationVerdict.FULL
                 elif square < _DOUBTFUL and not has_left:
-                    verdicts[figure] = Verdict.ISOLATES
+                    verdicts[figure] = IsolationVerdict.ISOLATES
                 else:
                     weights[place, self._rank] = 1
                     remainders[place] /= square**0.5
@@ -151,8 +153,10 @@ class Growth:
                         self._prints[self._rank - 1] = self._new_prints[figure]
                         added.append(place)
                     else:
-                        verdicts[figure] = Verdict.ISOLATES
-        self._left.append(self._new_prints if has_left else self._new_prints[verdicts == Verdict.PASSES])
+                        verdicts[figure] = IsolationVerdict.ISOLATES
+        self._left.append(
+            self._new_prints if has_left else self._new_prints[verdicts == IsolationVerdict.PASSES]
+        )
         return verdicts
 
     def _vectors(self, figures: Array) -> Array:
@@ -225,7 +229,7 @@ def _chunks(length: int, size: int = _BATCH) -> Iterator[slice]:
     return (slice(start, min(start + size, length)) for start in range(0, length, size))
 
 
-def _placed(known: Array, layers: Sequence[Vectors], rows: int) -> tuple[Array, list[Array]]:
+def _placed(known: Array, layers: Sequence[AggregateVectors], rows: int) -> tuple[Array, list[Array]]:
     """The known coordinates and the new ones, and the places of each layer's coordinates among them."""
     latest = np.full(rows, -1)
     latest[known >> 32] = np.arange(len(known))

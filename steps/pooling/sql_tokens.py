@@ -13,7 +13,7 @@ from typing import Final
 
 from sqlglot.tokens import Token, TokenType  # pyright: ignore[reportPrivateImportUsage]
 
-from comity.protocol.pooling.aggregates import QuestionError
+from comity.protocol.pooling.aggregates import PooledQueryError
 
 NESTING_MAX: Final = 12
 """Brackets and CASE within each other. The parser needs some thirty frames of the stack for each."""
@@ -65,7 +65,7 @@ def plain_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
     while words[-1:] == [";"]:
         words.pop()
     if words[:1] != ["SELECT"]:
-        raise QuestionError(
+        raise PooledQueryError(
             f"A pooled query must be a single SELECT, such as: {EXAMPLE}. To request a Table 1, use:"
             f" {DESCRIPTION}"
         )
@@ -81,7 +81,7 @@ def plain_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
 def _plain(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
     earlier, before, word, after = around[:4]
     if instead := _INSTEAD.get(word) or _INSTEAD.get(f"{word} {after}"):
-        raise QuestionError(f"Pooled queries do not support {word}. {instead}")
+        raise PooledQueryError(f"Pooled queries do not support {word}. {instead}")
     is_type = before in ("AS", "::") and _TYPE.fullmatch(word)
     reasons_to_keep = (
         token.token_type in _CONSTANTS and after != "(",
@@ -92,7 +92,7 @@ def _plain(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
     if any(reasons_to_keep):
         return token.token_type, token.text
     if not word.isidentifier():
-        raise QuestionError(
+        raise PooledQueryError(
             f"Unsupported token {token.text!r:.40} on line {token.line}. Correct or remove it."
         )
     if after == "(":
@@ -108,25 +108,25 @@ def _require_flat(words: Sequence[str]) -> None:
         elif word == ("END" if opened[-1:] == ["CASE"] else ")"):
             del opened[-1:]
         if len(opened) > NESTING_MAX:
-            raise QuestionError(TOO_DEEP)
+            raise PooledQueryError(TOO_DEEP)
         if {before, word, after} <= {"+", "-"}:
-            raise QuestionError(TOO_DEEP)
+            raise PooledQueryError(TOO_DEEP)
         if (before, word) == ("DISTINCT", "FROM"):
-            raise QuestionError(
+            raise PooledQueryError(
                 "Pooled queries do not support DISTINCT FROM. Use x <> 1 OR x IS NULL instead."
             )
         if (*opened[-1:], word) in (("EXTRACT", "FROM"), ("GROUP", "ORDER BY")):
             continue
         if (*opened[-1:], word) == ("OVER", "ORDER BY"):
-            raise QuestionError(f"Pooled queries do not support running totals or ranks. {SHARE}")
+            raise PooledQueryError(f"Pooled queries do not support running totals or ranks. {SHARE}")
         if _CLAUSE.fullmatch(word):
             clauses[word] += 1
             if clauses[word] + len(opened) > 1:
-                raise QuestionError(
+                raise PooledQueryError(
                     f"{word} appears more than once, or inside parentheses or a CASE expression. {ONE_TABLE}"
                 )
     if words.count("NOT") > NEGATIONS_MAX:
-        raise QuestionError(TOO_DEEP)
+        raise PooledQueryError(TOO_DEEP)
 
 
 def selected_texts(sql: str, tokens: Sequence[Token]) -> list[str]:

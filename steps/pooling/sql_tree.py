@@ -11,7 +11,7 @@ from sqlglot.dialects.duckdb import DuckDB
 from sqlglot.errors import ParseError, TokenError
 from sqlglot.tokens import Token, TokenType  # pyright: ignore[reportPrivateImportUsage]
 
-from comity.protocol.pooling.aggregates import QuestionError
+from comity.protocol.pooling.aggregates import PooledQueryError
 from comity.protocol.pooling.records import QUESTION_CHARS_MAX
 from comity.steps.pooling.sql_tokens import CALL, EXAMPLE, ONE_TABLE, TOO_DEEP, plain_tokens, selected_texts
 
@@ -92,7 +92,7 @@ _TYPE: Final = re.compile(r"(BIG|SMALL)?INT|DOUBLE|FLOAT|TEXT|VARCHAR|DATE|BOOLE
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class SqlNode:
     """An expression. `kind` is an operator of SQL, or a word in lower case, such as `call`, `name` or `number`.
 
     `text` is the name of a function, a column or a type, or a constant. A `case` has pairs of condition and value, and
@@ -100,7 +100,7 @@ class Node:
     """
 
     kind: str
-    parts: tuple[Node, ...] = ()
+    parts: tuple[SqlNode, ...] = ()
     text: str = ""
     size: int = field(init=False, compare=False)
     depth: int = field(init=False, compare=False)
@@ -111,8 +111,8 @@ class Node:
         require_small([self])
         _require_shallow(self.depth)
 
-    def walk(self) -> Iterator[Node]:
-        waiting: list[Node] = [self]
+    def walk(self) -> Iterator[SqlNode]:
+        waiting: list[SqlNode] = [self]
         while waiting:
             yield (node := waiting.pop())
             waiting += reversed(node.parts)
@@ -124,45 +124,45 @@ class Node:
 
 def _require_shallow(depth: int) -> None:
     if depth > DEPTH_MAX:
-        raise QuestionError(TOO_DEEP)
+        raise PooledQueryError(TOO_DEEP)
 
 
-def require_small(nodes: Iterable[Node]) -> None:
+def require_small(nodes: Iterable[SqlNode]) -> None:
     if sum(node.size for node in nodes) > SIZE_MAX:
-        raise QuestionError(TOO_DEEP)
+        raise PooledQueryError(TOO_DEEP)
 
 
-NULL: Final = Node("null", text="NULL")
-TRUE: Final = Node("boolean", text="TRUE")
-ALL: Final = Node("all")
+NULL: Final = SqlNode("null", text="NULL")
+TRUE: Final = SqlNode("boolean", text="TRUE")
+ALL: Final = SqlNode("all")
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
-    node: Node
+class SelectItem:
+    node: SqlNode
     alias: str
     written: str
 
 
 @dataclass(frozen=True, slots=True)
-class Select:
+class ParsedSelect:
     """A question as it is written. `order` has each expression with its direction in SQL.
 
     With `describes`, the text begins with DESCRIBE, and asks for a Table 1.
     """
 
     table: str
-    items: list[Item]
-    where: Node
-    groups: list[Node]
-    having: Node
-    order: list[tuple[Node, str]]
+    items: list[SelectItem]
+    where: SqlNode
+    groups: list[SqlNode]
+    having: SqlNode
+    order: list[tuple[SqlNode, str]]
     limit: int | None
     offset: int
     describes: bool
 
 
-def read_select(sql: str) -> Select:
+def read_select(sql: str) -> ParsedSelect:
     """Raises: QuestionError: the text is not a SELECT of the allowed forms."""
     tree, texts, describes = _parsed(sql.removeprefix("\ufeff"))
     for node in tree.walk():
@@ -170,13 +170,13 @@ def read_select(sql: str) -> Select:
     clauses = {name: clause for name, clause in tree.args.items() if clause}
     table: Any = clauses["from_"].this if "from_" in clauses else None
     if (_kind(table), _kind(getattr(table, "this", None))) != ("Table", "Identifier"):
-        raise QuestionError(f"The query does not specify a table. For example: {EXAMPLE}")
-    read = _Reader(table.alias_or_name).read
+        raise PooledQueryError(f"The query does not specify a table. For example: {EXAMPLE}")
+    read = _TreeConverter(table.alias_or_name).read
     groups, order = (clauses[name].expressions if name in clauses else () for name in ("group", "order"))
     if max(len(texts), len(groups), len(order)) > ITEMS_MAX:
-        raise QuestionError(TOO_DEEP)
+        raise PooledQueryError(TOO_DEEP)
     if len(texts) != len(tree.expressions):
-        raise QuestionError(
+        raise PooledQueryError(
             f"The SELECT list contains an empty item. An example of a valid query is: {EXAMPLE}"
         )
     where, having = (read(clauses[name].this) if name in clauses else TRUE for name in ("where", "having"))
@@ -185,20 +185,22 @@ def read_select(sql: str) -> Select:
     )
     is_all = "group" in clauses and clauses["group"].args.get("all")
     selected = zip(tree.expressions, texts, strict=True)
-    items = [Item(read(item.unalias()), item.alias, text) for item, text in selected]
+    items = [SelectItem(read(item.unalias()), item.alias, text) for item, text in selected]
     group_keys = [*([ALL] if is_all else []), *map(read, groups)]
     sort_keys = [(read(key.this), _direction(key)) for key in order]
-    return Select(table.name, items, where, group_keys, having, sort_keys, limit, offset or 0, describes)
+    return ParsedSelect(
+        table.name, items, where, group_keys, having, sort_keys, limit, offset or 0, describes
+    )
 
 
 def _parsed(sql: str) -> tuple[Any, list[str], bool]:
     if len(sql) > QUESTION_CHARS_MAX:
-        raise QuestionError(
+        raise PooledQueryError(
             f"A pooled query can be at most {QUESTION_CHARS_MAX:,} characters long. Split it into several"
             " queries."
         )
     if re.search("[\0\ud800-\udfff]", sql):
-        raise QuestionError("The query contains invalid characters. Save it as UTF-8.")
+        raise PooledQueryError("The query contains invalid characters. Save it as UTF-8.")
     dialect = DuckDB()
     try:
         written = dialect.tokenize(sql)
@@ -206,17 +208,17 @@ def _parsed(sql: str) -> tuple[Any, list[str], bool]:
         tokens = plain_tokens(sql, written[1:] if describes else written)
         spelled = [plain for token in tokens for plain in _spelled_out(token)]
         if _UNCLEAR.search(" ".join(token.token_type.name for token in spelled)):
-            raise QuestionError(_BRACKETS)
+            raise PooledQueryError(_BRACKETS)
         return dialect.parser().parse(spelled, sql)[0], selected_texts(sql, tokens), describes
     except TokenError as exc:
-        raise QuestionError("Cannot parse the SQL. Check for an unterminated quote or comment.") from exc
+        raise PooledQueryError("Cannot parse the SQL. Check for an unterminated quote or comment.") from exc
     except RecursionError as exc:
-        raise QuestionError(TOO_DEEP) from exc
+        raise PooledQueryError(TOO_DEEP) from exc
     except (ParseError, AttributeError, LookupError, TypeError, ValueError) as exc:
         # sqlglot has no error of its own for some malformed texts.
         errors = exc.errors[:1] if isinstance(exc, ParseError) else []
         place = "".join(f" near {error['highlight']!r:.40} on line {error['line']}" for error in errors)
-        raise QuestionError(
+        raise PooledQueryError(
             f"Cannot parse the SQL{place}. An example of a valid query is: {EXAMPLE}"
         ) from exc
 
@@ -232,9 +234,9 @@ def _kind(node: object) -> str:
     return type(node).__name__
 
 
-def _refusal(what: str) -> QuestionError:
+def _refusal(what: str) -> PooledQueryError:
     instead = _INSTEAD.get(what, f"An example of a valid query is: {EXAMPLE}")
-    return QuestionError(f"Pooled queries do not support this SQL construct ({what.lower()}). {instead}")
+    return PooledQueryError(f"Pooled queries do not support this SQL construct ({what.lower()}). {instead}")
 
 
 def _require_allowed(node: Any) -> None:
@@ -251,46 +253,46 @@ def _require_allowed(node: Any) -> None:
         is_operand = parent in (*_BINARY, "Neg", "Between") or (parent, node.arg_key) == ("In", "this")
         is_unclear = is_operand and parent != "Is" and _kind(node) in _TESTS
     if is_unclear:
-        raise QuestionError(_BRACKETS)
+        raise PooledQueryError(_BRACKETS)
 
 
 def _direction(key: Any) -> str:
     return f"{'DESC' if key.args.get('desc') else 'ASC'} NULLS {'FIRST' if key.args.get('nulls_first') else 'LAST'}"
 
 
-def _whole(node: Node) -> int:
+def _whole(node: SqlNode) -> int:
     if node.kind != "number" or not node.text.isdecimal():
-        raise QuestionError("LIMIT and OFFSET require an integer, such as LIMIT 10.")
+        raise PooledQueryError("LIMIT and OFFSET require an integer, such as LIMIT 10.")
     return int(node.text)
 
 
 @dataclass(frozen=True, slots=True)
-class _Reader:
+class _TreeConverter:
     table: str
 
-    def read(self, node: Any, depth: int = 0) -> Node:
-        def parts(*nodes: Any) -> tuple[Node, ...]:
+    def read(self, node: Any, depth: int = 0) -> SqlNode:
+        def parts(*nodes: Any) -> tuple[SqlNode, ...]:
             return tuple(self.read(part, depth + 1) for part in nodes)
 
         _require_shallow(depth)
         match kind := _kind(node := _with_is_last(node)):
             case _ if kind in _BINARY:
-                binary = Node(_BINARY[kind], parts(node.this, node.expression))
-                return Node("NOT", (binary,)) if node.args.get("negate") else binary
+                binary = SqlNode(_BINARY[kind], parts(node.this, node.expression))
+                return SqlNode("NOT", (binary,)) if node.args.get("negate") else binary
             case "And" | "Or":
-                return Node(kind.upper(), parts(*node.flatten(unnest=False)))
+                return SqlNode(kind.upper(), parts(*node.flatten(unnest=False)))
             case "Paren" | "Not" | "Neg" | "Cast":
                 return _unary(node, *parts(node.this))
             case "In" if node.expressions:
-                return Node("IN", parts(node.this, *node.expressions))
+                return SqlNode("IN", parts(node.this, *node.expressions))
             case "Between":
-                return Node("BETWEEN", parts(node.this, node.args["low"], node.args["high"]))
+                return SqlNode("BETWEEN", parts(node.this, node.args["low"], node.args["high"]))
             case "Distinct":
-                return Node("distinct", parts(*node.expressions))
+                return SqlNode("distinct", parts(*node.expressions))
             case "Anonymous":
                 return _call(node.name.removeprefix(CALL), parts(*node.expressions))
             case "Window":
-                return Node("over", parts(node.this, *(node.args.get("partition_by") or ())))
+                return SqlNode("over", parts(node.this, *(node.args.get("partition_by") or ())))
             case "Extract":
                 return _call("date_part", parts(node.this, node.expression))
             case "WithinGroup" if _kind(node.expression) == "Order":
@@ -300,39 +302,39 @@ class _Reader:
                 subject = parts(node.this) if node.this else ()
                 pairs = (parts(branch.this, branch.args["true"]) for branch in node.args["ifs"])
                 branches = [
-                    (Node("=", (*subject, test)) if subject else test, value) for test, value in pairs
+                    (SqlNode("=", (*subject, test)) if subject else test, value) for test, value in pairs
                 ]
                 last = parts(node.args["default"]) if node.args.get("default") else (NULL,)
-                return Node("case", (*(part for branch in branches for part in branch), *last))
+                return SqlNode("case", (*(part for branch in branches for part in branch), *last))
             case _:
                 return self._leaf(node)
 
-    def _leaf(self, node: Any) -> Node:
+    def _leaf(self, node: Any) -> SqlNode:
         match _kind(node):
             case "Column" if _kind(node.this) == "Identifier":
                 if node.table.casefold() not in ("", self.table.casefold()):
-                    raise QuestionError(
+                    raise PooledQueryError(
                         f"The query has no table named {node.table!r:.80}. Use the unqualified column name,"
                         " and put it in double quotes if it contains a dot."
                     )
                 is_all = (node.name.upper(), node.this.quoted) == ("ALL", False)
-                return ALL if is_all else Node("qualified" if node.table else "name", text=node.name)
+                return ALL if is_all else SqlNode("qualified" if node.table else "name", text=node.name)
             case "Var" if node.name.upper() == "ALL":
                 return ALL
             case "Literal" if node.is_string:
-                return Node("string", text=node.this)
+                return SqlNode("string", text=node.this)
             case "Literal":
                 if not NUMBER.fullmatch(digits := node.this.replace("_", "")):
-                    raise QuestionError(
+                    raise PooledQueryError(
                         f"Invalid number {digits!r:.40}. Use a number with at most 18 digits."
                     )
-                return Node("number", text=digits)
+                return SqlNode("number", text=digits)
             case "Boolean":
-                return Node("boolean", text=str(node.this).upper())
+                return SqlNode("boolean", text=str(node.this).upper())
             case "Null":
                 return NULL
             case "Star":
-                return Node("star")
+                return SqlNode("star")
             case other:
                 raise _refusal(other)
 
@@ -350,48 +352,48 @@ def _with_is_last(node: Any) -> Any:
     return regrouped if outer is test else type(outer)(this=regrouped)
 
 
-def _unary(node: Any, operand: Node) -> Node:
+def _unary(node: Any, operand: SqlNode) -> SqlNode:
     match _kind(node):
         case "Not":
-            return Node("NOT", (operand,))
+            return SqlNode("NOT", (operand,))
         case "Neg" if operand.kind == "number":
-            return Node("number", text=f"-{operand.text}".removeprefix("--"))
+            return SqlNode("number", text=f"-{operand.text}".removeprefix("--"))
         case "Neg":
-            return Node("minus", (operand,))
+            return SqlNode("minus", (operand,))
         case "Cast":
             target = node.args["to"]
             digits = ",".join(parameter.name for parameter in target.expressions)
             name = getattr(target.this, "name", "") + (f"({digits})" if digits else "")
             if not _TYPE.fullmatch(name):
-                raise QuestionError(
+                raise PooledQueryError(
                     "Casts are supported only to INTEGER, BIGINT, DOUBLE, DECIMAL, VARCHAR, DATE, or BOOLEAN."
                 )
-            return Node("cast", (operand,), name)
+            return SqlNode("cast", (operand,), name)
         case _:
             return operand
 
 
-def _call(written: str, arguments: tuple[Node, ...]) -> Node:
+def _call(written: str, arguments: tuple[SqlNode, ...]) -> SqlNode:
     name = _SYNONYMS.get(written.lower(), written.lower())
     match name, arguments:
-        case "date_part", (Node("string", _, unit), day) if unit.lower() in ("year", "quarter", "month"):
-            return Node("call", (day,), unit.lower())
-        case "substr", (text, Node("number", _, "1"), length) if length.text.isdecimal():
-            return Node("call", (text, length), "left")
+        case "date_part", (SqlNode("string", _, unit), day) if unit.lower() in ("year", "quarter", "month"):
+            return SqlNode("call", (day,), unit.lower())
+        case "substr", (text, SqlNode("number", _, "1"), length) if length.text.isdecimal():
+            return SqlNode("call", (text, length), "left")
         case "if", (_, _, _):
-            return Node("case", arguments)
+            return SqlNode("case", arguments)
         case _:
-            return Node("call", arguments, name)
+            return SqlNode("call", arguments, name)
 
 
-def _percentile(parts: tuple[Node, ...], directions: list[str]) -> Node:
+def _percentile(parts: tuple[SqlNode, ...], directions: list[str]) -> SqlNode:
     match parts, directions:
-        case (Node("call", (share,), "percentile_cont" | "percentile_disc" as name), column), [
+        case (SqlNode("call", (share,), "percentile_cont" | "percentile_disc" as name), column), [
             "ASC NULLS LAST"
         ]:
-            return Node("call", (column, share), name.replace("percentile", "quantile"))
+            return SqlNode("call", (column, share), name.replace("percentile", "quantile"))
         case _:
-            raise QuestionError(
+            raise PooledQueryError(
                 "Pooled queries do not support this form of WITHIN GROUP. Use a function such as"
                 " quantile_cont(days, 0.25) instead."
             )

@@ -8,14 +8,21 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from comity.protocol.pooling.intervals import common_ends, intervals
-from comity.protocol.pooling.merging import Pooled, PooledBins, PooledCell, PooledCount, PooledRow, PooledSum
+from comity.protocol.pooling.merging import (
+    PooledBins,
+    PooledCell,
+    PooledCount,
+    PooledResult,
+    PooledRow,
+    PooledSum,
+)
 from comity.protocol.pooling.response_validation import GroupValues
 from comity.protocol.pooling.table_one import count_of, share_of, within
-from comity.steps.pooling.compiler import CompiledQuestion, Statistic
+from comity.steps.pooling.compiler import CompiledPooledQuery, Statistic
 from comity.steps.pooling.group_and_filter_sql import key_or_measure
 
 
-def by_statistic(compiled: CompiledQuestion, source: Pooled, pooled: Pooled) -> Pooled:
+def by_statistic(compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult) -> PooledResult:
     """The rows of `source`, with a cell for each statistic. `source` is `pooled`, or one site with the same rows."""
     if compiled.is_histogram:
         return replace(source, rows=tuple(_histogram(compiled, source, pooled)))
@@ -24,7 +31,7 @@ def by_statistic(compiled: CompiledQuestion, source: Pooled, pooled: Pooled) -> 
     return replace(source, rows=tuple(PooledRow(row.group, cells) for row, cells in pairs))
 
 
-def _cells(statistic: Statistic, source: Pooled) -> Sequence[PooledCell]:
+def _cells(statistic: Statistic, source: PooledResult) -> Sequence[PooledCell]:
     own = [row.cells[statistic.figure] for row in source.rows]
     if statistic.over is None:
         return own
@@ -51,7 +58,9 @@ def _cells(statistic: Statistic, source: Pooled) -> Sequence[PooledCell]:
     return own
 
 
-def _histogram(compiled: CompiledQuestion, source: Pooled, pooled: Pooled) -> Iterator[PooledRow]:
+def _histogram(
+    compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult
+) -> Iterator[PooledRow]:
     """A row for each interval. Its group ends with the two bounds of the interval."""
     edges = key_or_measure(compiled.terms, compiled.plan.figures[0].column).edges
     bounds = ("-inf", *edges, "inf")

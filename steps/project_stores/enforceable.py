@@ -13,11 +13,11 @@ from pathlib import PurePath
 from types import NoneType
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client import PermittedOutput, StepAnswer
+from comity.node.client import PermittedOutput, StepResponse
 from comity.protocol.serialization.name_escaping import with_article
 from comity.steps.enforcement.column_names import any_case, named
 from comity.steps.enforcement.obligations import NAMED_MAX, withholds
-from comity.steps.project_stores.stored_content import DATA, DataPlace
+from comity.steps.project_stores.stored_content import DATA, DataLocation
 from comity.steps.tables.formats import as_sentence, is_spark_frame
 
 if TYPE_CHECKING:
@@ -77,10 +77,10 @@ class OutputUnderPermit:
         place: the declared place of its data, unless that is a table in an engine.
     """
 
-    answer: StepAnswer
+    answer: StepResponse
     permitted: PermittedOutput
     declared: Collection[str]
-    place: DataPlace | None
+    place: DataLocation | None
 
     @property
     def restricts(self) -> bool:

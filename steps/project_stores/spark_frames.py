@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.bodies.engine_media_types import engine_type
-from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, Change
+from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, ColumnObligation
 from comity.steps.enforcement.checking import require_within
 from comity.steps.enforcement.column_names import allowed_names, any_case, filtering_names
 from comity.steps.enforcement.export_checks import require_no_findings
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, require_known, withholds
-from comity.steps.engines.adapters.spark import Spark, free
-from comity.steps.engines.connections import PartitionFilter, Target
+from comity.steps.engines.adapters.spark import SparkEngine, free
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import EngineRows, measured
-from comity.steps.engines.engine_base import Function
+from comity.steps.engines.engine_base import ColumnFunction
 from comity.steps.engines.exports import has_text
 from comity.steps.engines.restricting import restrict_query, withheld_report
 from comity.steps.engines.table import Query, Table
@@ -28,7 +28,7 @@ from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame, unwritable
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import Subjects
+    from comity.node.data_subjects.subject_index import SubjectSet
     from comity.steps.enforcement.restriction import RestrictedTable
 
 
@@ -45,7 +45,9 @@ class PermittedFrame:
 class FrameRows(EngineRows):
     """The rows of a frame. Their values are tested by the executors, so only numbers reach this process."""
 
-    def meets(self, change: Change, values: PermitValues, tested: Function = lambda some: some) -> bool:
+    def meets(
+        self, change: ColumnObligation, values: PermitValues, tested: ColumnFunction = lambda some: some
+    ) -> bool:
         """As `Result.meets`. `tested` may give the values in another type."""
         from comity.steps.enforcement.masking import meets
         from comity.steps.tables.arrow import pa
@@ -66,7 +68,7 @@ class FrameRows(EngineRows):
 
 
 @contextlib.contextmanager
-def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
+def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[SparkEngine, str]]:
     """The engine of a frame, and the name of its rows there. `hides` is as in `Engine.error_text`.
 
     Raises:
@@ -79,7 +81,7 @@ def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
             " DataFrame instead."
         )
         raise unwritable(NOT_ENFORCEABLE, text)
-    engine = Spark(frame.sparkSession)
+    engine = SparkEngine(frame.sparkSession)
     with (
         engine.shielded("Spark failed to compute the DataFrame", hides=hides),
         engine.transaction(writes=False),
@@ -88,10 +90,10 @@ def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
 
 
 @contextlib.contextmanager
-def as_query(frame: Any, target: Target) -> Generator[Query]:
+def as_query(frame: Any, target: ConnectedTable) -> Generator[Query]:
     """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
     with in_spark(_without_labels(frame), hides=True) as (_, rows):
-        if target.engine.dialect != Spark.dialect or target.engine.find_table((rows,)) is None:
+        if target.engine.dialect != SparkEngine.dialect or target.engine.find_table((rows,)) is None:
             text = (
                 f"The DataFrame belongs to a different Spark session than {target}. Use the same session for"
                 " both, or use `load` and `save`."
@@ -141,13 +143,13 @@ def without_values() -> Generator[None]:
             cause = cause.__context__
         if cause is None:
             raise
-        with Spark(None).shielded("Spark failed to write the DataFrame", hides=True):
+        with SparkEngine(None).shielded("Spark failed to write the DataFrame", hides=True):
             raise cause from None
 
 
 def _without_labels(frame: Any) -> Any:
     """Spark's ML keeps the values of a column in the metadata of another one, and Parquet files would get them."""
-    labelled, quote = {col.name for col in frame.schema if "ml_attr" in col.metadata}, Spark(None).quote
+    labelled, quote = {col.name for col in frame.schema if "ml_attr" in col.metadata}, SparkEngine(None).quote
     bare = (
         frame[quote(name)].alias(name, metadata={"ml_attr": {}}) if name in labelled else frame[quote(name)]
         for name in frame.columns
@@ -157,7 +159,7 @@ def _without_labels(frame: Any) -> Any:
 
 def with_columns(frame: Any, sources: Mapping[str, str | None], whole: Any) -> Any:
     """As `original_types.arranged`. A column without values gets the type that it has in the whole frame."""
-    quote, types = Spark(None).quote, {name.lower(): kind for name, kind in whole.dtypes}
+    quote, types = SparkEngine(None).quote, {name.lower(): kind for name, kind in whole.dtypes}
     return frame.selectExpr(
         *(
             f"{f'cast(null as {types[new.lower()]})' if old is None else quote(old)} as {quote(new)}"
@@ -186,24 +188,24 @@ def frame_content(frame: Any) -> MeasuredVersion:
 
 def as_applied(measurement: MeasuredVersion) -> MeasuredVersion:
     """The content of a stored frame that Comity has brought within its permit."""
-    if measurement.media_type != engine_type(Spark.dialect, is_applied=False):
+    if measurement.media_type != engine_type(SparkEngine.dialect, is_applied=False):
         return measurement
-    return replace(measurement, media_type=engine_type(Spark.dialect, is_applied=True))
+    return replace(measurement, media_type=engine_type(SparkEngine.dialect, is_applied=True))
 
 
 def columns_alone(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:
     """The content of a stored frame whose rows nobody reads back."""
     columns = tuple(allowed_names(frame.columns, permitted, any_case).values())
-    return replace(UNBOUND, media_type=engine_type(Spark.dialect, is_applied=True), columns=columns)
+    return replace(UNBOUND, media_type=engine_type(SparkEngine.dialect, is_applied=True), columns=columns)
 
 
 def frame_subjects(
     frame: Any, column: str, parts: Mapping[str, PartitionFilter]
-) -> tuple[Any, dict[str, Subjects]]:
+) -> tuple[Any, dict[str, SubjectSet]]:
     """A frame whose rows no longer change, and their subjects in each partition. Raises as `permitted_part`."""
     with in_spark(frame, hides=True) as (engine, rows):
         kept = engine.checkpoint(f"select * from {rows}", eager=True)
-        target = Target(engine, (engine.view(kept),), Table("frame", engine))
+        target = ConnectedTable(engine, (engine.view(kept),), Table("frame", engine))
         return kept, {
             partition: EngineRows(engine, target.rows(belongs), "restricted").subjects(column)
             for partition, belongs in parts.items()

@@ -53,12 +53,12 @@ _FILE_MANAGER_BYTES_MAX: Final = 16 * 1_048_576
 UNREAD: Final = object()
 """Stands for the value of an input that was hashed as bytes, and is not loaded yet."""
 
-DataPlace: TypeAlias = "Path | str | Table | Callable[..., object]"
+DataLocation: TypeAlias = "Path | str | Table | Callable[..., object]"
 """The place of an asset's data. A path can contain `{partition}`. A function is called with the partition."""
 
 
 @dataclass(frozen=True, slots=True)
-class KeptInput:
+class ProjectStoreInput:
     """An input in a store of the project, which keeps one version. Implements `InputAsset`.
 
     `content` finds the content of a partition, and perhaps its value.
@@ -212,7 +212,7 @@ def _is_from_file_manager(file: AnyPath, size: int) -> bool:
     return False
 
 
-def data_at(place: DataPlace, partition: str) -> object:
+def data_at(place: DataLocation, partition: str) -> object:
     """The path of one partition in its declared place, or the value that the function of the place returns."""
     value: object = place
     if callable(place):
@@ -223,7 +223,7 @@ def data_at(place: DataPlace, partition: str) -> object:
     return Path(str(value).replace("{partition}", partition))
 
 
-def declared_content(place: DataPlace, partition: str) -> tuple[MeasuredVersion, object]:
+def declared_content(place: DataLocation, partition: str) -> tuple[MeasuredVersion, object]:
     """The content of one partition in its declared place, and `UNREAD`.
 
     Raises:
@@ -254,7 +254,7 @@ def _shape(path: Path) -> tuple[int, tuple[str, ...]]:
 
 
 @dataclass(frozen=True, slots=True)
-class KeptTable:
+class ExistingTable:
     """A table that exists: its name, its columns in their order, and the columns that take no missing value.
 
     Attributes:

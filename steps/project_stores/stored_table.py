@@ -19,9 +19,9 @@ from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.node.data_subjects.subject_index import subject_text
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.protocol.decision_inputs.value_obligations import CONDITIONS, REPLACEMENTS, Change
+from comity.protocol.decision_inputs.value_obligations import CONDITIONS, REPLACEMENTS, ColumnObligation
 from comity.protocol.serialization.name_escaping import with_article
-from comity.steps.enforcement.checking import Result, require_within
+from comity.steps.enforcement.checking import TableToCheck, require_within
 from comity.steps.enforcement.column_names import (
     allowed_names,
     any_case,
@@ -29,7 +29,7 @@ from comity.steps.enforcement.column_names import (
     filtering_names,
     named,
 )
-from comity.steps.enforcement.export_checks import Findings, columns_to_search
+from comity.steps.enforcement.export_checks import ContactFindings, columns_to_search
 from comity.steps.enforcement.masking import meets
 from comity.steps.enforcement.obligations import (
     NAMED_MAX,
@@ -43,14 +43,14 @@ from comity.steps.enforcement.original_types import arranged
 from comity.steps.enforcement.restriction import nested_columns, restricted
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.spark_frames import FrameRows, in_spark, permitted_part, with_columns
-from comity.steps.project_stores.stored_content import DataPlace, KeptTable, data_at, declared_content
+from comity.steps.project_stores.stored_content import DataLocation, ExistingTable, data_at, declared_content
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
 from comity.steps.tables.pandas_types import TEXTS
-from comity.steps.tables.table_inspection import SeenTable, columns_in, seen_in
+from comity.steps.tables.table_inspection import InspectedTable, columns_in, seen_in
 
 _ROW_NUMBERS: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 """The names under which stores keep the row numbers of pandas."""
@@ -60,7 +60,7 @@ def narrowed(
     value: Any,
     permitted: Sequence[PermittedOutput],
     held: OutputUnderPermit,
-    table_kept: Callable[[Sequence[str]], KeptTable | None],
+    table_kept: Callable[[Sequence[str]], ExistingTable | None],
     *,
     had_data: bool,
 ) -> tuple[Any, ValueSummary]:
@@ -103,7 +103,7 @@ def _narrowed_frame(
     frame: Any,
     permitted: Sequence[PermittedOutput],
     first: PermittedOutput,
-    table_kept: Callable[[Sequence[str]], KeptTable | None],
+    table_kept: Callable[[Sequence[str]], ExistingTable | None],
     *,
     had_data: bool,
 ) -> tuple[Any, ValueSummary]:
@@ -127,7 +127,7 @@ def _narrowed_frame(
 
 def _fitted(
     value: Any,
-    kept: KeptTable,
+    kept: ExistingTable,
     withheld: Sequence[str],
     arrange: Callable[..., Any] = arranged,
     *,
@@ -173,7 +173,7 @@ def distinct_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
 
 
 def placed_content(
-    place: DataPlace, held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool
+    place: DataLocation, held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool
 ) -> MeasuredVersion:
     """The content of a partition in its declared place.
 
@@ -219,19 +219,19 @@ def require_placed(held: OutputUnderPermit, summary: ValueSummary, *, must_see: 
 
 
 def within_permit(
-    measurement: MeasuredVersion, seen: SeenTable, held: OutputUnderPermit, summary: ValueSummary
+    measurement: MeasuredVersion, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary
 ) -> MeasuredVersion:
     """The content with a stored table's rows and permitted columns. Data beyond the permit raise `UnwritableError`."""
     if seen.frame is None:
-        return _within_permit(measurement, _Stored(seen, held, summary))
+        return _within_permit(measurement, _StoredTable(seen, held, summary))
     if is_in_engine(measurement.media_type) and measurement.bound_by == "table":
         seen = replace(seen, rows=partial(int, measurement.rows))
     with in_spark(seen.frame, hides=True) as (engine, rows):
-        stored = _StoredFrame(seen, held, summary, FrameRows(engine, rows, "older"))
+        stored = _StoredSparkTable(seen, held, summary, FrameRows(engine, rows, "older"))
         return _within_permit(measurement, stored)
 
 
-def _within_permit(measurement: MeasuredVersion, stored: _Stored) -> MeasuredVersion:
+def _within_permit(measurement: MeasuredVersion, stored: _StoredTable) -> MeasuredVersion:
     # Comity has applied the obligations to the new rows. A store may merge these into older ones.
     asked = list(stored.held.permitted.obligations) if stored.summary.had_data else []
     try:
@@ -255,14 +255,14 @@ def _within_permit(measurement: MeasuredVersion, stored: _Stored) -> MeasuredVer
     return replace(measurement, columns=columns)
 
 
-class _Stored(Result):
+class _StoredTable(TableToCheck):
     """A table in a store of the project. It may have other types and letter case than it got, and empty columns.
 
     Attributes:
         has_own_column: the store has added a column that the definition does not declare.
     """
 
-    def __init__(self, seen: SeenTable, held: OutputUnderPermit, summary: ValueSummary) -> None:
+    def __init__(self, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary) -> None:
         withheld = summary.restricted.columns_withheld if summary.restricted is not None else ()
         super().__init__(seen.names, seen.parts, "older", any_case, withheld, "The table")
         self.seen, self.held, self.summary = seen, held, summary
@@ -295,18 +295,18 @@ class _Stored(Result):
             advice = "Remove those values, and materialize the asset again."
             raise unwritable("column_not_permitted", text, advice, column=name)
 
-    def meets(self, change: Change, values: PermitValues) -> bool:
+    def meets(self, change: ColumnObligation, values: PermitValues) -> bool:
         if change.code in CONDITIONS:
             return super().meets(change, values)
         return all(meets(pa.chunked_array([texts]), change, values) for texts in self._texts(change.column))
 
-    def findings(self, permitted: PermittedOutput) -> Findings:
+    def findings(self, permitted: PermittedOutput) -> ContactFindings:
         """The new rows were searched before the store got them."""
         if not self.summary.had_data or not columns_to_search(self.names, permitted):
             return {}
         return self._searched(permitted) if self.has_more() else {}
 
-    def _searched(self, permitted: PermittedOutput) -> Findings:
+    def _searched(self, permitted: PermittedOutput) -> ContactFindings:
         return super().findings(permitted)
 
     def has_more(self) -> bool:
@@ -325,16 +325,16 @@ class _Stored(Result):
         return (_texts(part, name).cast(pa.string()) for part in self.parts_of([name]))
 
 
-class _StoredFrame(_Stored):
+class _StoredSparkTable(_StoredTable):
     """A stored table that Spark reads. Only numbers reach this process."""
 
     def __init__(
-        self, seen: SeenTable, held: OutputUnderPermit, summary: ValueSummary, rows: FrameRows
+        self, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary, rows: FrameRows
     ) -> None:
         super().__init__(seen, held, summary)
         self._rows = rows
 
-    def meets(self, change: Change, values: PermitValues) -> bool:
+    def meets(self, change: ColumnObligation, values: PermitValues) -> bool:
         if change.code in CONDITIONS:
             return self._rows.meets(change, values)
         return self._rows.meets(change, values, lambda some: _texts(pa.table({"": some}), ""))
@@ -342,7 +342,7 @@ class _StoredFrame(_Stored):
     def nested_among(self, names: Iterable[str]) -> Iterator[str]:
         return self._rows.nested_among(names)
 
-    def _searched(self, permitted: PermittedOutput) -> Findings:
+    def _searched(self, permitted: PermittedOutput) -> ContactFindings:
         return self._rows.findings(permitted)
 
     def too_few(self, obliged: CountObligation) -> int:

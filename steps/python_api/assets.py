@@ -8,16 +8,16 @@ from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
-from comity.node.client import ColumnNoteForm
+from comity.node.client import ColumnAnnotationSpec
 from comity.protocol.errors import ConfigError
 from comity.steps.enforcement.column_names import named
 from comity.steps.engines.table import Table
 from comity.steps.node_access.asset_names import name_problem
 from comity.steps.node_access.preview_selection import require_filled
 from comity.steps.storage.disk.local_paths import local_path
-from comity.steps.storage.files.named_file import NamedFile
+from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.storage.store import Store
 from comity.steps.tables.formats import FORMATS
 
@@ -138,13 +138,13 @@ class Asset:
             require_texts(f"the `sources` of column {column!r} in {self.name}", sources)
 
     @property
-    def slot(self) -> Slot:
-        return Slot.named(self.name, self.partition)
+    def slot(self) -> AssetPartition:
+        return AssetPartition.named(self.name, self.partition)
 
-    def column_notes(self) -> list[ColumnNoteForm]:
+    def column_notes(self) -> list[ColumnAnnotationSpec]:
         """The classes and sources of the columns, for the intent."""
         return [
-            ColumnNoteForm(
+            ColumnAnnotationSpec(
                 column,
                 [self.classes[column]] if column in self.classes else [],
                 sorted(self.sources.get(column, ())),
@@ -170,7 +170,7 @@ class Asset:
         """The store of an asset that has no `load`."""
         if self.file is not None:
             file = Path(local_path("file", self.file))
-            return NamedFile(file.parent, name=file.name, format=file.suffix[1:].lower())
+            return NamedFileStore(file.parent, name=file.name, format=file.suffix[1:].lower())
         return default if self.store is None else store_at(self.store)
 
 
@@ -182,7 +182,7 @@ def assets_of(entries: Iterable[Asset | str] | Asset | str, option: str) -> list
             " comity.Asset(name, file=...)."
         )
     listed = [entries] if isinstance(entries, (Asset, str)) else entries
-    assets: dict[Slot, Asset] = {}
+    assets: dict[AssetPartition, Asset] = {}
     for asset in (entry if isinstance(entry, Asset) else Asset(entry) for entry in listed):
         if asset.slot in assets:
             raise ConfigError(f"`{option}` lists {asset.slot.words()} more than once.")

@@ -8,33 +8,38 @@ from dataclasses import replace
 from typing import Any
 
 from comity.node.client import NodeError, NotFoundError, PermittedOutput
-from comity.node.client.step_schemas import DatasetForm, TableReadForm
+from comity.node.client.step_schemas import DatasetLocation, TableReadRequest
 from comity.protocol.serialization.name_escaping import parts_of
-from comity.steps.engines.adapters.spark import Spark
-from comity.steps.engines.connections import PartitionFilter, Target, opened
+from comity.steps.engines.adapters.spark import SparkEngine
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.exports import noting
 from comity.steps.engines.publishing import PublishResult, publish, require_publishable
 from comity.steps.engines.query_parsing import tables_read
 from comity.steps.engines.reading import loaded_as, some_rows
-from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
+from comity.steps.engines.step_written_tables import (
+    TableStateBeforeStep,
+    look_after,
+    look_before,
+    require_checkable,
+)
 from comity.steps.engines.table import Query, Table
 from comity.steps.lifecycle.engine_output import EngineOutput
 from comity.steps.lifecycle.errors import WriteRefused, unanswered
 from comity.steps.lifecycle.exports import in_audit_mode
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores.spark_frames import as_query
-from comity.steps.project_stores.stored_content import UNREAD, KeptInput
+from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
 from comity.steps.python_api.assets import Asset
-from comity.steps.python_api.location_base import Place
+from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, StoredVersion
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.formats import is_batch_frame, unwritable
 
 
-class InEngine(Place):
+class EngineTableLocation(AssetLocation):
     """A table that Comity fills from a query, or that the block writes by itself. `inputs` are those of its step."""
 
     def __init__(self, asset: Asset, table: Table, inputs: Sequence[Asset] = ()) -> None:
@@ -42,12 +47,12 @@ class InEngine(Place):
         self._known = {known.name: known.table for known in (*inputs, asset) if known.table is not None}
         self._table = table
         self._query: Any = None
-        self._before = TableBefore()
+        self._before = TableStateBeforeStep()
         column = table.partition_column
         self._belongs: PartitionFilter = {column: asset.partition} if column and asset.partition else {}
         self._parts = {asset.partition: self._belongs}
 
-    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         def content(partition: str) -> tuple[MeasuredVersion, object]:
             is_verified = self.is_partners or course.verifies(self.name)
             media_type = course.recorded_as(self.name, partition) if is_verified else ""
@@ -63,20 +68,20 @@ class InEngine(Place):
                     return loaded_as(target, self._belongs, media_type)
                 return recorded_content(target, self._belongs, media_type), UNREAD
 
-        return KeptInput(self.name, content, partners=self.is_partners)
+        return ProjectStoreInput(self.name, content, partners=self.is_partners)
 
     def parsed(self, version: StoredVersion[Any]) -> object:
         return arrow_table(version.content)
 
     def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         with opened(self._table, self.asset.name) as target:
-            if not isinstance(target.engine, Spark):
+            if not isinstance(target.engine, SparkEngine):
                 return super().frame(read_version)
             # The table was verified before the block.
             with target.engine.shielded(f"Cannot read {target}"):
                 return target.engine.frame(target.rows(self._belongs))
 
-    def require_room(self, course: Course) -> None:
+    def require_room(self, course: StepLifecycle) -> None:
         self.require_in_place(course, f"writing to {self._table}")
         permitted = course.permitted(self.name, self.asset.partition) if course.has_permit else None
         if not self.asset.writes_itself:
@@ -103,18 +108,18 @@ class InEngine(Place):
             )
         return value
 
-    def write(self, course: Course, table: object) -> None:
+    def write(self, course: StepLifecycle, table: object) -> None:
         del course
         self._query = table
 
-    def commit(self, course: Course) -> NewVersion | None:
+    def commit(self, course: StepLifecycle) -> NewVersion | None:
         if course.has_permit:
             return _TableOutput(course, self, self._query).write()[0]
         if self._query is not None:
             self.publish(course, None)
         return None
 
-    def publish(self, course: Course, permitted: PermittedOutput | None) -> PublishResult:
+    def publish(self, course: StepLifecycle, permitted: PermittedOutput | None) -> PublishResult:
         export = permitted or in_audit_mode(course.answer, self.name)
         # A frame of Spark is noted when it is handed over.
         noted = noting(export if isinstance(self._query, Query) else None, course.exports.note)
@@ -126,7 +131,7 @@ class InEngine(Place):
                 query = stack.enter_context(as_query(query, target))
             return publish(target, query, permitted, self._parts, self.asset.subject, note)
 
-    def look(self, course: Course, permitted: PermittedOutput) -> dict[str, MeasuredVersion]:
+    def look(self, course: StepLifecycle, permitted: PermittedOutput) -> dict[str, MeasuredVersion]:
         with opened(self._table, self.asset.name) as target:
             return look_after(
                 target, permitted, self._parts, self.asset.subject, self._before, _table_names(course)
@@ -136,7 +141,7 @@ class InEngine(Place):
         with opened(self._table, self.asset.name) as target:
             return some_rows(target)
 
-    def _require_declared(self, course: Course, target: Target, query: Query) -> None:
+    def _require_declared(self, course: StepLifecycle, target: ConnectedTable, query: Query) -> None:
         """Refuse a query that reads the table of a governed asset which is no input, and warn of other tables."""
         engine, read = target.engine, tables_read(target, query.sql)
         for name in sorted(read.difference(target.among(read, self._known).values())):
@@ -154,7 +159,7 @@ class InEngine(Place):
 
 
 class _TableOutput(EngineOutput):
-    def __init__(self, course: Course, place: InEngine, query: object) -> None:
+    def __init__(self, course: StepLifecycle, place: EngineTableLocation, query: object) -> None:
         super().__init__(course, [place.asset.slot], query)
         self._place = place
 
@@ -168,14 +173,14 @@ class _TableOutput(EngineOutput):
         return self._place.look(self.course, self.permitted[0])
 
 
-def _undeclared_assets_in(course: Course, dataset: DatasetForm | None) -> list[str]:
+def _undeclared_assets_in(course: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
     """The governed assets that the node knows in a table, if the step declares none of them."""
     if dataset is None:
         return []
     inputs = sorted({entry.asset for entry in course.form.inputs})
     outputs = sorted({entry.asset for entry in course.form.outputs})
     try:
-        return course.client.table_read(TableReadForm(dataset, inputs, outputs)).undeclared
+        return course.client.table_read(TableReadRequest(dataset, inputs, outputs)).undeclared
     except NotFoundError:
         # An earlier release of the node does not know this request.
         return []
@@ -183,7 +188,7 @@ def _undeclared_assets_in(course: Course, dataset: DatasetForm | None) -> list[s
         raise unanswered(WriteRefused, "Cannot look up the tables that the query reads", exc) from exc
 
 
-def _table_names(course: Course) -> list[str]:
+def _table_names(course: StepLifecycle) -> list[str]:
     """The last parts of the names of a step's assets. Tables with these names are not child tables."""
     assets = [entry.asset for entry in course.form.inputs] + [entry.asset for entry in course.form.outputs]
     return [parts_of(asset)[-1] for asset in assets]

@@ -7,9 +7,9 @@ from typing import Final
 
 from comity.steps.lakes import can_import_library, has_library, lake_in
 from comity.steps.lakes.delta import delta_library
-from comity.steps.lakes.snapshot import Lake
-from comity.steps.lakes.writing import DROP_FIRST, LakeOutput, Mode, compare_with_record, readable
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lakes.snapshot import LakeSnapshot
+from comity.steps.lakes.writing import DROP_FIRST, LakeOutput, WriteMode, compare_with_record, readable
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.stored_content import loaded_content
 from comity.steps.python_api.assets import Asset
@@ -27,7 +27,7 @@ _RETYPE: Final = (
 )
 
 
-def snapshot(asset: Asset, loaded: object, *, as_loaded: bool = False) -> Lake | None:
+def snapshot(asset: Asset, loaded: object, *, as_loaded: bool = False) -> LakeSnapshot | None:
     """The snapshot of an asset's partition; None if `load` has returned another kind of table."""
     with readable():
         return lake_in(loaded, _where(asset), as_loaded=as_loaded)
@@ -38,7 +38,7 @@ def _where(asset: Asset) -> dict[str, str]:
 
 
 def lake_content(
-    lake: Lake, recorded: str, again: Callable[[], Lake | None]
+    lake: LakeSnapshot, recorded: str, again: Callable[[], LakeSnapshot | None]
 ) -> tuple[MeasuredVersion, object]:
     """The content of an input, hashed as its record says. Its rows may come from a function, after the verification."""
     with readable():
@@ -59,7 +59,7 @@ def lake_content(
     return content, rows
 
 
-def may_be_lake(course: Course, asset: Asset) -> bool:
+def may_be_lake(course: StepLifecycle, asset: Asset) -> bool:
     """Whether `load` is called before the work. That may be costly, so other stores are spared it if possible."""
     if has_library() or asset.merge_on or asset.partition_column or asset.write_mode != "append":
         return True
@@ -70,7 +70,7 @@ def may_be_lake(course: Course, asset: Asset) -> bool:
     return not recorded or recorded.startswith(LAKE_TABLE)
 
 
-def unseen_error(lake: Lake, asset: str) -> UnwritableError:
+def unseen_error(lake: LakeSnapshot, asset: str) -> UnwritableError:
     problem = (
         f"Comity did not inspect {lake.name} before the write, so it cannot determine which files are new."
         " Import deltalake or pyiceberg before the step starts."
@@ -78,7 +78,7 @@ def unseen_error(lake: Lake, asset: str) -> UnwritableError:
     return unwritable("output_not_bound", problem, asset=asset)
 
 
-def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> LakeOutput | None:
+def begun_output(course: StepLifecycle, asset: Asset, load: Callable[[], object]) -> LakeOutput | None:
     """An output whose table has passed the check before the work; None if `load` shows no lake table."""
     lake = None
     try:
@@ -98,6 +98,6 @@ def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> La
     columns = tuple(filter(None, [asset.partition_column]))
     is_whole = asset.write_mode == "overwrite_schema"
     output.require_room(
-        Mode(_REBUILD, _RETYPE, asset.write_mode == "append", is_whole, tuple(asset.merge_on), columns)
+        WriteMode(_REBUILD, _RETYPE, asset.write_mode == "append", is_whole, tuple(asset.merge_on), columns)
     )
     return output

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import asset_spelled, has_member
 from comity.steps.lifecycle.errors import WriteRefused
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.files.store import Files
@@ -23,7 +23,7 @@ from comity.steps.tables.arrow import gives_table, pd
 from comity.steps.tables.formats import is_spark, unwritable
 
 
-class Place(ABC):
+class AssetLocation(ABC):
     """One partition of an asset in its place. An output is written, and later verified and committed, or dropped.
 
     Attributes:
@@ -44,7 +44,7 @@ class Place(ABC):
         return None
 
     @abstractmethod
-    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         """The asset, to be found and verified. Unless the block `loads` it, its rows may stay where they are."""
 
     @abstractmethod
@@ -62,13 +62,13 @@ class Place(ABC):
             " function that returns a Spark DataFrame."
         )
 
-    def require_room(self, course: Course) -> None:  # noqa: B027  # most places have room
+    def require_room(self, course: StepLifecycle) -> None:  # noqa: B027  # most places have room
         """Check before the work that the output could be kept."""
 
-    def begin(self, course: Course) -> None:  # noqa: B027  # most places need nothing
+    def begin(self, course: StepLifecycle) -> None:  # noqa: B027  # most places need nothing
         """Check before the work, when the permit has its keys and lists, that the output could be kept."""
 
-    def require_in_place(self, course: Course, writer: str) -> None:
+    def require_in_place(self, course: StepLifecycle, writer: str) -> None:
         """Raises: WriteRefused: the output has to be kept apart from production's, and its writer cannot do that."""
         if kept_in(course.answer) != IN_PLACE:
             text = (
@@ -77,7 +77,7 @@ class Place(ABC):
                 " comity.DuckDB instead."
             )
             raise WriteRefused(
-                text, [TermForm("preview_not_apart", {"realm": course.answer.apart})], course.answer
+                text, [CodedReason("preview_not_apart", {"realm": course.answer.apart})], course.answer
             )
 
     def table_of(self, value: object) -> object:
@@ -92,17 +92,17 @@ class Place(ABC):
         return require_table(value, "The value passed to write()")
 
     @abstractmethod
-    def write(self, course: Course, table: object) -> None:
+    def write(self, course: StepLifecycle, table: object) -> None:
         """Take the permitted part of a table. No reader sees it yet, and later changes of the table do not reach it."""
 
-    def verify(self, course: Course) -> NewVersion | None:
+    def verify(self, course: StepLifecycle) -> NewVersion | None:
         """Check what was written, before any output is committed. Returns the version if it has a problem."""
         if course.has_permit:
             course.require_same_code()
         return None
 
     @abstractmethod
-    def commit(self, course: Course) -> NewVersion | None:
+    def commit(self, course: StepLifecycle) -> NewVersion | None:
         """Have what was written recorded, and put it in place. Returns None if no policy covers it."""
 
     @abstractmethod

@@ -11,19 +11,19 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.node.client.local_node import OUTSIDE, REALM, LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member
 from comity.steps.lifecycle.errors import WriteRefused, missing
 from comity.steps.lifecycle.staged_output import StagedOutput
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.node_access.asset_names import is_own
 from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.node_access.node_location import NodePlace
+from comity.steps.node_access.node_location import NodeLocation
 from comity.steps.python_api.assets import DEFAULT_STORE, Asset, StoreOrPath, store_at
-from comity.steps.python_api.location_base import Place
+from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
@@ -35,7 +35,7 @@ from comity.steps.tables.formats import FORMATS
 log = logging.getLogger("comity")
 
 
-class InStore(Place):
+class StoreLocation(AssetLocation):
     """An asset in one of Comity's stores."""
 
     def __init__(self, asset: Asset, store: Store) -> None:
@@ -48,17 +48,17 @@ class InStore(Place):
     def store(self) -> Store:
         return self._store
 
-    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del course, loads
         return self._store.input(self.name, self.asset.slot.path, partners=self.is_partners)
 
     def parsed(self, version: StoredVersion[Any]) -> object:
         return self._store.parsed(version, partners=self.is_partners)
 
-    def require_room(self, course: Course) -> None:
+    def require_room(self, course: StepLifecycle) -> None:
         course.require_place(self._store, [self.asset.slot])
 
-    def write(self, course: Course, table: object) -> None:
+    def write(self, course: StepLifecycle, table: object) -> None:
         if not course.has_permit:
             taken = table if self._store.is_written(table) else in_kind(own_copy(table), kind_of(table))
             self._ungoverned = self._store.prepare_ungoverned(taken)
@@ -67,14 +67,14 @@ class InStore(Place):
         self._output = StagedOutput(course, self._store, {self.asset.slot: table}, lambda _: declared)
         self._output.hand_over()
 
-    def verify(self, course: Course) -> NewVersion | None:
+    def verify(self, course: StepLifecycle) -> NewVersion | None:
         del course
         if self._output is None:
             return None
         self._output.check()
         return next((version for version in self._output.versions if version.problem is not None), None)
 
-    def commit(self, course: Course) -> NewVersion | None:
+    def commit(self, course: StepLifecycle) -> NewVersion | None:
         del course
         if self._output is None:
             with self._store.in_place.together() as storage:
@@ -90,25 +90,25 @@ class InStore(Place):
                 output.discard()
 
 
-class FromWriter(Place):
+class PartnerNodeLocation(AssetLocation):
     """A partner's asset that its writer's node sends. `limits` is the store whose limit for partners' tables holds."""
 
     def __init__(self, asset: Asset, limits: Store) -> None:
         super().__init__(asset)
         self._files = limits if isinstance(limits, Files) else Files(DEFAULT_STORE)
 
-    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del loads
         return course.shared_input(self.name, [self.asset.partition], self._files.partner_bytes_max)
 
     def parsed(self, version: StoredVersion[Any]) -> object:
         return self._files.parsed(version, partners=True)
 
-    def write(self, course: Course, table: object) -> None:
+    def write(self, course: StepLifecycle, table: object) -> None:
         del course, table
         raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
 
-    def commit(self, course: Course) -> NewVersion | None:
+    def commit(self, course: StepLifecycle) -> NewVersion | None:
         del course
         raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
 
@@ -117,8 +117,8 @@ class FromWriter(Place):
 
 
 def places_of(
-    inputs: Sequence[Asset], outputs: Sequence[Asset], store: StoreOrPath | None, node: NodePlace | None
-) -> tuple[list[Place], list[Place]]:
+    inputs: Sequence[Asset], outputs: Sequence[Asset], store: StoreOrPath | None, node: NodeLocation | None
+) -> tuple[list[AssetLocation], list[AssetLocation]]:
     """The places of the inputs and of the outputs. Under the rules of a local node, results stay in its folder.
 
     Raises:
@@ -137,7 +137,7 @@ def places_of(
             raise ConfigError(f"Output {asset.name} specifies `load` without `save`. Add a `save` function.")
     default = store_at(store)
     if isinstance(node, LocalNode) and node.ruled:
-        from comity.steps.python_api.unstaged_locations import WithLocalNode
+        from comity.steps.python_api.unstaged_locations import LocalNodeLocation
 
         reading = [_local_input(asset, default, node) for asset in inputs]
         if tables := [output.table for output in outputs if output.table is not None]:
@@ -145,13 +145,13 @@ def places_of(
                 "A local node that enforces a policy stores all results in its own directory. It cannot"
                 f" write to {tables[0]}, which may contain production data."
             )
-            raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
-        return reading, [WithLocalNode(asset, node.data) for asset in outputs]
+            raise WriteRefused(text, [CodedReason("preview_not_apart", {"realm": REALM})])
+        return reading, [LocalNodeLocation(asset, node.data) for asset in outputs]
     reading = [_input_place(asset, default, node) for asset in inputs]
     return reading, [_own_place(asset, default, inputs) for asset in outputs]
 
 
-def _input_place(asset: Asset, default: Store, node: NodePlace | None) -> Place:
+def _input_place(asset: Asset, default: Store, node: NodeLocation | None) -> AssetLocation:
     place = _own_place(asset, default)
     if not place.is_partners or place.store is None:
         return place
@@ -160,24 +160,24 @@ def _input_place(asset: Asset, default: Store, node: NodePlace | None) -> Place:
     # The step reads the list again, and reports if it cannot.
     with suppress(ConfigError):
         place.is_partners = not is_own(asset.name, read_governed_assets(node))
-    return FromWriter(asset, place.store) if place.is_partners else place
+    return PartnerNodeLocation(asset, place.store) if place.is_partners else place
 
 
-def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> Place:
+def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> AssetLocation:
     if asset.table is not None:
-        from comity.steps.python_api.engine_location import InEngine
+        from comity.steps.python_api.engine_location import EngineTableLocation
 
-        return InEngine(asset, asset.table, inputs)
+        return EngineTableLocation(asset, asset.table, inputs)
     if asset.load is not None:
-        from comity.steps.python_api.unstaged_locations import WithCaller
+        from comity.steps.python_api.unstaged_locations import LoadSaveLocation
 
-        return WithCaller(asset, asset.load)
-    return InStore(asset, asset.store_or(default))
+        return LoadSaveLocation(asset, asset.load)
+    return StoreLocation(asset, asset.store_or(default))
 
 
-def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
+def _local_input(asset: Asset, default: Store, node: LocalNode) -> AssetLocation:
     """The place of an input. A local node has records only of its own results, and never reads partners' data."""
-    from comity.steps.python_api.unstaged_locations import WithLocalNode
+    from comity.steps.python_api.unstaged_locations import LocalNodeLocation
 
     if has_member(asset.name):
         samples = [node.samples / f"{asset.name}.{form}" for form in FORMATS]
@@ -190,7 +190,7 @@ def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
             )
             raise missing(text, asset.name)
         place = _own_place(Asset(asset.name, partition=asset.partition, file=sample), default)
-    elif (place := WithLocalNode(asset, node.data)).file.is_file():
+    elif (place := LocalNodeLocation(asset, node.data)).file.is_file():
         return place
     else:
         place = _own_place(asset, default)

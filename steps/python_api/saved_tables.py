@@ -8,7 +8,7 @@ from dataclasses import replace
 from comity.steps.enforcement.checking import require_within, result_in
 from comity.steps.enforcement.restriction import restricted
 from comity.steps.lifecycle.saved_output import SavedOutput
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import distinct_values, narrowed
@@ -25,10 +25,10 @@ class SavedTable(SavedOutput):
 
     def __init__(
         self,
-        course: Course,
+        course: StepLifecycle,
         asset: Asset,
         table: object,
-        look: Callable[[Course, OutputUnderPermit, ValueSummary], MeasuredVersion],
+        look: Callable[[StepLifecycle, OutputUnderPermit, ValueSummary], MeasuredVersion],
     ) -> None:
         super().__init__(course, [asset.slot], table)
         self._asset, self._look = asset, look

@@ -13,7 +13,15 @@ from functools import cache, partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
-from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
+from comity.node.client import (
+    CodedReason,
+    InputSpec,
+    NodeError,
+    OutputSpec,
+    RefusalRequest,
+    StepRequest,
+    StepResponse,
+)
 from comity.node.client.export_detection import sign_of_leaving
 from comity.node.client.local_node import OUTSIDE, LocalNode, is_listening
 from comity.protocol.bodies.engine_media_types import is_in_engine
@@ -35,22 +43,22 @@ from comity.steps.lifecycle.errors import (
 )
 from comity.steps.lifecycle.exports import observe
 from comity.steps.lifecycle.saved_output import noting_append
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.lifecycle.withheld_messages import withheld_sentences
 from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.launch_tickets import TicketFacts, authority, encoded_ticket, who_asks
-from comity.steps.node_access.node_location import NodePlace, chosen_place, client_of
-from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, PatientClient
+from comity.steps.node_access.node_location import NodeLocation, chosen_place, client_of
+from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, RetryingClient
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
-from comity.steps.python_api.location_base import Place
-from comity.steps.python_api.locations import FromWriter, places_of
+from comity.steps.python_api.location_base import AssetLocation
+from comity.steps.python_api.locations import PartnerNodeLocation, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, published_by, tell_not_copied
-from comity.steps.storage.files.named_file import NamedFile
+from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import FileError, FileMissingError, StoredVersion
-from comity.steps.tables.data_frames import PANDAS, WantedTableType, kept_in_memory
+from comity.steps.tables.data_frames import PANDAS, RequestedTableType, kept_in_memory
 from comity.steps.tables.formats import as_sentence, is_spark_frame
 from comity.steps.tables.table_inspection import columns_in
 
@@ -146,14 +154,14 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     code = measure_running(caller, code_root)
     node = chosen_place(home, code.root, notebook=isinstance(caller.f_globals.get(CELLS), list))
     reading, writing = places_of(assets_of(inputs, "inputs"), assets_of(outputs, "outputs"), store, node)
-    form = StepForm(
+    form = StepRequest(
         orchestrator=ORCHESTRATOR,
         run=run or str(uuid.uuid4()),
         step=name or (writing or reading)[0].asset.name,
         job=job or Path(str(caller.f_globals.get("__file__", "notebook"))).stem,
         code=code.digest,
         outputs=[_output_form(place) for place in writing],
-        inputs=[InputForm(place.name, place.asset.partition) for place in reading],
+        inputs=[InputSpec(place.name, place.asset.partition) for place in reading],
         revision=revision,
         purpose=purpose,
         together=True,
@@ -175,9 +183,11 @@ class Step:
         versions: A `comity.Version` for each output that was recorded when the block exited.
     """
 
-    def __init__(self, course: Course, inputs: Sequence[Place], outputs: Sequence[Place]) -> None:
+    def __init__(
+        self, course: StepLifecycle, inputs: Sequence[AssetLocation], outputs: Sequence[AssetLocation]
+    ) -> None:
         self._course, self._inputs, self._outputs = course, inputs, outputs
-        self._written: dict[int, Place] = {}
+        self._written: dict[int, AssetLocation] = {}
         self._columns_read: dict[str, set[str]] = {}
         self._is_open = True
         self.versions: list[Version] = []
@@ -192,7 +202,7 @@ class Step:
         return self._course.answer.outcome
 
     @property
-    def causes(self) -> list[TermForm]:
+    def causes(self) -> list[CodedReason]:
         """The reasons why the outcome is `restrict`."""
         return list(self._course.answer.causes)
 
@@ -237,8 +247,8 @@ class Step:
         """
         if isinstance(kind, type) and is_spark_frame(kind):
             return self._frame(asset, partition, columns)
-        table_kind = PANDAS if kind is None else WantedTableType.of(kind, None).kind
-        wanted = WantedTableType(table_kind, by_partition=False, columns=columns)
+        table_kind = PANDAS if kind is None else RequestedTableType.of(kind, None).kind
+        wanted = RequestedTableType(table_kind, by_partition=False, columns=columns)
         if wanted.kind is None or isinstance(columns, str):
             raise ConfigError(
                 "read() expects `kind` to be a pandas, Polars, Arrow, or DuckDB table class, and `columns`"
@@ -307,8 +317,8 @@ class Step:
         self._written[id(place)] = place
 
     def _places_named(
-        self, places: Sequence[Place], option: str, asset: object, partition: str | None
-    ) -> list[Place]:
+        self, places: Sequence[AssetLocation], option: str, asset: object, partition: str | None
+    ) -> list[AssetLocation]:
         if not isinstance(asset, str):
             raise ConfigError(
                 f"read() and write() expect the asset name as a string, got {type(asset).__name__}."
@@ -326,7 +336,7 @@ class Step:
             )
         return named
 
-    def _input_version(self, place: Place, *, loads: bool = False) -> StoredVersion[Any]:
+    def _input_version(self, place: AssetLocation, *, loads: bool = False) -> StoredVersion[Any]:
         """The version of an input, verified if a policy covers it."""
         asset, partition = place.input(self._course, loads=loads), place.asset.partition
         try:
@@ -354,7 +364,7 @@ class Step:
         self._copy_if_due(place, version)
         return version
 
-    def _copy_if_due(self, place: Place, version: StoredVersion[Any]) -> None:
+    def _copy_if_due(self, place: AssetLocation, version: StoredVersion[Any]) -> None:
         """Retry the copies of an own input that were refused or have failed."""
         store = place.store
         if place.is_partners or not isinstance(store, Files) or not store.publish:
@@ -370,12 +380,12 @@ class Step:
                     "Comity: %s was not copied to some or all partners: %s", place.name, cause.message
                 )
 
-    def _is_verified(self, place: Place) -> bool:
+    def _is_verified(self, place: AssetLocation) -> bool:
         return place.is_partners or self._course.verifies(place.name)
 
     def _reach_writers(self) -> None:
         """Have the writers of shared inputs give a first range. So the block does not run if one of them refuses."""
-        shared = [place for place in self._inputs if isinstance(place, FromWriter)]
+        shared = [place for place in self._inputs if isinstance(place, PartnerNodeLocation)]
         first = {place.name: place for place in sorted(shared, key=lambda p: p.asset.partition, reverse=True)}
         for place in first.values():
             with _refusing(ReadRefused, f"Cannot read {place.name}", self._course):
@@ -442,7 +452,7 @@ class Step:
             way = course.answer.way_reason or f"the step runs in {course.answer.apart}"
             sentences.append(f"The new version of {asset.name} does not replace the previous version: {way}")
         if (copied := version.copied) is not None:
-            form = RefusalForm(course.form.run, course.name, [asset.name], "")
+            form = RefusalRequest(course.form.run, course.name, [asset.name], "")
             sentences.append(copied.given.in_words() if copied.given is not None else "")
             sentences.append(tell_not_copied(course.client, form, [copied])[0])
         for sentence in filter(None, sentences):
@@ -463,12 +473,12 @@ class Step:
 
 @contextlib.contextmanager
 def _governed(
-    form: StepForm,
+    form: StepRequest,
     code: CodeMeasurement,
-    node: NodePlace | None,
+    node: NodeLocation | None,
     wait_max_s: float,
-    inputs: Sequence[Place],
-    outputs: Sequence[Place],
+    inputs: Sequence[AssetLocation],
+    outputs: Sequence[AssetLocation],
 ) -> Generator[Step]:
     """Take a block through the course of a step."""
     # The frame with the `with` statement. The one in between is contextlib's.
@@ -519,8 +529,12 @@ def _governed(
 
 
 def _permitted_course(
-    form: StepForm, code: CodeMeasurement, node: NodePlace | None, wait_max_s: float, places: Sequence[Place]
-) -> Course:
+    form: StepRequest,
+    code: CodeMeasurement,
+    node: NodeLocation | None,
+    wait_max_s: float,
+    places: Sequence[AssetLocation],
+) -> StepLifecycle:
     """Ask the node. Raises: StepError: the work may not be done. ConfigError: the name of an asset is wrong."""
     began, wait_s = (
         time.monotonic(),
@@ -528,7 +542,7 @@ def _permitted_course(
     )
     form = replace(form, context=measure_context(code), wait_s=wait_s)
 
-    def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
+    def tell(answer: StepResponse, needs: str, left_s: float) -> None:
         text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
         log.warning(text, form.step, left_s, needs, answer.intent[: permit_requests.INTENT_SHOWN])
 
@@ -537,7 +551,7 @@ def _permitted_course(
     if isinstance(node, LocalNode) and (notice := node.said_of_reviews()):
         log.warning("Comity: %s", notice)
     try:
-        client = PatientClient(client_of(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
+        client = RetryingClient(client_of(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
         governed = read_governed_assets(node)
     except ConfigError as exc:
         raise unavailable(f"Cannot get a decision for step {form.step}", exc) from exc
@@ -546,7 +560,7 @@ def _permitted_course(
         if problem := name_problem(place.name, governed):
             raise ConfigError(problem)
         # A local node's samples and its inputs from outside have other names than their records.
-        if isinstance(store, NamedFile) and not place.name.startswith(OUTSIDE):
+        if isinstance(store, NamedFileStore) and not place.name.startswith(OUTSIDE):
             problem = file_problem(asset.name, asset.partition, store.file, governed, is_input=is_input)
         if problem:
             raise ConfigError(f"Cannot use {asset.file} for {asset.slot.words()}: {problem}")
@@ -558,11 +572,11 @@ def _permitted_course(
         raise permit_requests.not_asked(form.step, exc) from exc
     if answer.outcome not in permit_requests.GOES_AHEAD:
         raise permit_requests.not_permitted(form.step, answer, time.monotonic() - began, _RUN_AGAIN)
-    return Course(client, form, answer, code, wait_max_s=wait_max_s)
+    return StepLifecycle(client, form, answer, code, wait_max_s=wait_max_s)
 
 
 @contextlib.contextmanager
-def _refusing(kind: type[StepRefused], what: str, course: Course) -> Generator[None]:
+def _refusing(kind: type[StepRefused], what: str, course: StepLifecycle) -> Generator[None]:
     """As `refusing`. A version stays recorded if its copy for partners fails."""
     try:
         yield
@@ -577,8 +591,8 @@ def _refusing(kind: type[StepRefused], what: str, course: Course) -> Generator[N
 
 
 def _with_authority(
-    form: StepForm, credential: str, ticket: Path | str | None, node: NodePlace | None
-) -> StepForm:
+    form: StepRequest, credential: str, ticket: Path | str | None, node: NodeLocation | None
+) -> StepRequest:
     if credential and ticket is not None:
         raise ConfigError("A step accepts either an automation `credential` or a `ticket`, not both.")
     credential, requester = who_asks(credential, None, ticket, node)
@@ -589,15 +603,15 @@ def _with_authority(
     return replace(form, credential=credential, ticket=signed)
 
 
-def _sign_of(place: Place) -> str:
+def _sign_of(place: AssetLocation) -> str:
     store = place.store
     is_published = isinstance(store, Files) and published_by(store.publish, place.asset.name) is not None
     return sign_of_leaving("", published=is_published)
 
 
-def _output_form(place: Place) -> OutputForm:
+def _output_form(place: AssetLocation) -> OutputSpec:
     asset, store = place.asset, place.store
-    return OutputForm(
+    return OutputSpec(
         place.name,
         asset.partition,
         list(asset.columns) if asset.columns is not None else None,

@@ -12,12 +12,12 @@ from typing import Any
 
 from comity.protocol.errors import ConfigError
 from comity.steps.lakes.writing import LakeOutput
-from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.spark_frames import as_applied
-from comity.steps.project_stores.stored_content import PICKLE, KeptInput, loaded_content
+from comity.steps.project_stores.stored_content import PICKLE, ProjectStoreInput, loaded_content
 from comity.steps.project_stores.stored_table import placed_content, within_permit
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.lake_tables import (
@@ -27,7 +27,7 @@ from comity.steps.python_api.lake_tables import (
     snapshot,
     unseen_error,
 )
-from comity.steps.python_api.location_base import Place, require_table
+from comity.steps.python_api.location_base import AssetLocation, require_table
 from comity.steps.python_api.saved_tables import SavedTable
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.input_asset import InputAsset
@@ -38,7 +38,7 @@ from comity.steps.tables.formats import is_batch_frame, unwritable
 from comity.steps.tables.table_inspection import seen_in
 
 
-class Unstaged(Place):
+class UnstagedLocation(AssetLocation):
     """An asset in a place that cannot stage. The permitted table waits in memory, and is recorded once it is stored."""
 
     def __init__(self, asset: Asset) -> None:
@@ -50,10 +50,12 @@ class Unstaged(Place):
     def _save(self, summary: ValueSummary) -> None: ...
 
     @abstractmethod
-    def _stored(self, course: Course, held: OutputUnderPermit, summary: ValueSummary) -> MeasuredVersion:
+    def _stored(
+        self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
+    ) -> MeasuredVersion:
         """The content that the place holds after `_save`. Raises `UnwritableError` if it is beyond the permit."""
 
-    def write(self, course: Course, table: object) -> None:
+    def write(self, course: StepLifecycle, table: object) -> None:
         if course.has_permit:
             self._output = SavedTable(course, self.asset, table, self._stored)
             self._output.hand_over()
@@ -61,7 +63,7 @@ class Unstaged(Place):
         else:
             self._table = table if is_batch_frame(table) else in_kind(own_copy(table), kind_of(table))
 
-    def commit(self, course: Course) -> NewVersion | None:
+    def commit(self, course: StepLifecycle) -> NewVersion | None:
         output, asset = self._output, self.asset
         self._save((output and output.given) or ValueSummary())
         course.has_appended |= asset.save is not None and asset.write_mode == "append" and not asset.merge_on
@@ -75,7 +77,7 @@ class Unstaged(Place):
         self._output = self._table = None
 
 
-class WithCaller(Unstaged):
+class LoadSaveLocation(UnstagedLocation):
     """An asset in a store of the caller, who gives the functions that load and save it."""
 
     is_callers = True
@@ -90,7 +92,7 @@ class WithCaller(Unstaged):
     def table_of(self, value: object) -> object:
         return value if is_batch_frame(value) else super().table_of(value)
 
-    def write(self, course: Course, table: object) -> None:
+    def write(self, course: StepLifecycle, table: object) -> None:
         super().write(course, table)
         if self._lake is not None and course.answer.intent != self._begun_under:
             self.begin(course)
@@ -109,10 +111,10 @@ class WithCaller(Unstaged):
             )
         return arrow_table(version.content() if callable(version.content) else version.content)
 
-    def require_room(self, course: Course) -> None:
+    def require_room(self, course: StepLifecycle) -> None:
         self.require_in_place(course, "`save`")
 
-    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del loads
 
         def content(partition: str) -> tuple[MeasuredVersion, object]:
@@ -122,9 +124,9 @@ class WithCaller(Unstaged):
             recorded = course.recorded_as(self.name, partition) if course.verifies(self.name) else ""
             return lake_content(lake, recorded, lambda: snapshot(self.asset, loaded, as_loaded=True))
 
-        return KeptInput(self.name, content, partners=self.is_partners)
+        return ProjectStoreInput(self.name, content, partners=self.is_partners)
 
-    def begin(self, course: Course) -> None:
+    def begin(self, course: StepLifecycle) -> None:
         self._has_looked = may_be_lake(course, self.asset)
         self._lake = begun_output(course, self.asset, self._load) if self._has_looked else None
         self._begun_under = course.answer.intent
@@ -144,7 +146,9 @@ class WithCaller(Unstaged):
             if self.asset.save is not None:
                 self.asset.save(table)
 
-    def _stored(self, course: Course, held: OutputUnderPermit, summary: ValueSummary) -> MeasuredVersion:
+    def _stored(
+        self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
+    ) -> MeasuredVersion:
         loaded = self._load()
         if is_batch_frame(self._table):
             if summary.is_counted:
@@ -173,7 +177,7 @@ class WithCaller(Unstaged):
         return as_applied(content)
 
 
-class WithLocalNode(Unstaged):
+class LocalNodeLocation(UnstagedLocation):
     """An asset in the folder of a local node. It is kept there as Dagster's steps keep theirs: as a pickle."""
 
     def __init__(self, asset: Asset, folder: Path) -> None:
@@ -194,14 +198,16 @@ class WithLocalNode(Unstaged):
             raise FileMissingError(f"There is no file for {self.asset.slot.words()} at {self.file} yet.")
         return MeasuredVersion(file.digest, file.size, PICKLE), file.data
 
-    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del course, loads
-        return KeptInput(self.name, lambda _: self._content(), partners=self.is_partners)
+        return ProjectStoreInput(self.name, lambda _: self._content(), partners=self.is_partners)
 
     def _save(self, summary: ValueSummary) -> None:
         del summary
         self._folder.write(self.file, pickle.dumps(self._table))
 
-    def _stored(self, course: Course, held: OutputUnderPermit, summary: ValueSummary) -> MeasuredVersion:
+    def _stored(
+        self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
+    ) -> MeasuredVersion:
         del course, held
         return replace(self._content()[0], rows=summary.rows, columns=summary.names or ())

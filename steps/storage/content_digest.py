@@ -43,7 +43,7 @@ def content_digest(value: object) -> MeasuredVersion:
     try:
         if is_table(value):
             return _table_content(value)
-        hashing = _Hashing()
+        hashing = _StructureHasher()
         hashing.take(value)
         return MeasuredVersion(hashing.digest.hexdigest(), hashing.size, VALUE_CONTENT, bound_by="value")
     except UnhashableError:
@@ -138,12 +138,12 @@ def _digits(number: Decimal) -> str:
 
 
 def _cell_digest(value: object) -> bytes:
-    hashing = _Hashing()
+    hashing = _StructureHasher()
     hashing.take(value)
     return hashing.digest.digest()
 
 
-class _Hashing:
+class _StructureHasher:
     """Hashes the structure of a value: each part with its kind and its length, so that no two structures are alike."""
 
     def __init__(self, left: int = PARTS_MAX) -> None:
@@ -190,7 +190,7 @@ class _Hashing:
 
     def _unordered_digest(self, value: object) -> bytes:
         """The digest of a part whose place in the whole means nothing."""
-        part = _Hashing(self.left)
+        part = _StructureHasher(self.left)
         part._above = self._above
         part.take(value)
         self.left = part.left

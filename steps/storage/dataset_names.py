@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 
 
-def file_dataset(path: object) -> DatasetForm | None:
+def file_dataset(path: object) -> DatasetLocation | None:
     """The name of a local file or folder, or of an object in S3 or Google Cloud Storage; None for other stores."""
     scheme, is_url, rest = str(path).partition("://")
     if not is_url or scheme in ("file", "local"):
@@ -17,11 +17,11 @@ def file_dataset(path: object) -> DatasetForm | None:
     return _named(f"{known}://{bucket}", key) if known else None
 
 
-def table_dataset(namespace: str, *parts: str | None) -> DatasetForm | None:
+def table_dataset(namespace: str, *parts: str | None) -> DatasetLocation | None:
     """The name of a table, from its database, its schema and its own name."""
     return _named(namespace, ".".join(part for part in parts if part))
 
 
-def _named(namespace: str, name: str) -> DatasetForm | None:
+def _named(namespace: str, name: str) -> DatasetLocation | None:
     # A path may have bytes that JSON cannot hold.
-    return DatasetForm(namespace, name) if (namespace + name).isprintable() else None
+    return DatasetLocation(namespace, name) if (namespace + name).isprintable() else None

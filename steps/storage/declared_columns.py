@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.steps.enforcement.checking import Result
+from comity.steps.enforcement.checking import TableToCheck
 from comity.steps.tables.formats import pluralize, unwritable
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import Subjects
-    from comity.steps.tables.column_checks import Window
+    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.steps.tables.column_checks import TimeWindow
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,14 +30,14 @@ class DeclaredColumns:
     """
 
     types: Mapping[str, str] = field(default_factory=dict[str, str])
-    belongs: Mapping[str, str | Window] = field(default_factory=dict[str, "str | Window"])
+    belongs: Mapping[str, str | TimeWindow] = field(default_factory=dict[str, "str | TimeWindow"])
     subject: str = ""
 
 
 NOTHING: Final = DeclaredColumns()
 
 
-def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> Subjects | None:
+def require_declared(result: TableToCheck, schema: Any, declared: DeclaredColumns) -> SubjectSet | None:
     """Check a staged table against its declaration. Withheld columns cannot be checked. Returns its subjects.
 
     Args:

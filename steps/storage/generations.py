@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from comity.protocol.errors import DecodeError
 
 if TYPE_CHECKING:
-    from comity.protocol.bodies.execution import Actuation
+    from comity.protocol.bodies.execution import MaterializationRecord
     from comity.protocol.serialization.envelope import Header
 
 
@@ -51,10 +51,10 @@ def digest_in(sidecar: bytes) -> str | None:
     return record[1].content.digest.hex() if record is not None else None
 
 
-def actuation_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
+def actuation_in(sidecar: bytes) -> tuple[Header, MaterializationRecord] | None:
     """The actuation in a sidecar. Nothing in it is verified."""
     # A step with a store of its project reads no sidecar, and need not load the forms of all records.
-    from comity.protocol.bodies.execution import Actuation
+    from comity.protocol.bodies.execution import MaterializationRecord
     from comity.protocol.exchange.sidecar import decode_sidecar
     from comity.protocol.serialization.body_decoding import decode_body
     from comity.protocol.serialization.envelope import decode_record
@@ -64,7 +64,7 @@ def actuation_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
         for record in (decode_record(data) for data in decoded.records):
             if record.id == decoded.actuation:
                 body = decode_body(record)
-                return (record.header, body) if isinstance(body, Actuation) else None
+                return (record.header, body) if isinstance(body, MaterializationRecord) else None
     except DecodeError:
         return None
     return None

@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 
-from comity.node.client import NodeClient, ReadAnswer, ReadForm, TermForm
+from comity.node.client import CodedReason, NodeClient, ReadRequest, ReadResponse
 from comity.steps.storage.interfaces import (
     LAKE_TABLE,
+    AssetPartition,
     FileError,
     FileMissingError,
-    Slot,
     Storage,
     StoredVersion,
     words_of,
@@ -24,17 +24,17 @@ from comity.steps.tables.formats import as_sentence
 C = TypeVar("C")
 
 
-class NotAdmittedError(FileError):
+class InputRejectedError(FileError):
     """The node does not admit the version that was read, which has this digest."""
 
-    def __init__(self, message: str, causes: list[TermForm], digest: str) -> None:
+    def __init__(self, message: str, causes: list[CodedReason], digest: str) -> None:
         super().__init__(message)
         self.causes, self.digest = causes, digest
 
 
-def why_refused(answer: ReadAnswer, *, partners: bool) -> list[TermForm]:
+def why_refused(answer: ReadResponse, *, partners: bool) -> list[CodedReason]:
     """The reasons why bytes are not admitted, with advice if the data of an own asset are not the wanted ones."""
-    first, *others = answer.causes or [TermForm("read_refused")]
+    first, *others = answer.causes or [CodedReason("read_refused")]
     remedy = ""
     if answer.put_back:
         remedy = "That version is no longer stored here or has been modified. Materialize the asset again."
@@ -84,7 +84,7 @@ class StoredAsset:
     partners: bool = False
 
     def find(self, partition: str) -> StoredVersion[Any]:
-        return self.storage.find(Slot(self.path, partition), words_of(self.name, partition))
+        return self.storage.find(AssetPartition(self.path, partition), words_of(self.name, partition))
 
     def apart(self, way: str) -> StoredAsset:
         """The same asset in the place for results of another way."""
@@ -92,13 +92,15 @@ class StoredAsset:
 
     def expecting(self, partitions: Sequence[str]) -> StoredAsset:
         """The asset, prepared for reading several partitions in this order."""
-        return replace(self, storage=self.storage.expecting([Slot(self.path, key) for key in partitions]))
+        return replace(
+            self, storage=self.storage.expecting([AssetPartition(self.path, key) for key in partitions])
+        )
 
 
 def admitted(
     asset: InputAsset[C],
     partition: str,
-    ask: Callable[[StoredVersion[C]], ReadAnswer],
+    ask: Callable[[StoredVersion[C]], ReadResponse],
     folder: str = IN_PLACE,
 ) -> StoredVersion[C]:
     """The first version of a partition that the node admits (`ask`), with its record.
@@ -134,7 +136,7 @@ def admitted(
         if (again.digest, again.sidecar) != (version.digest, version.sidecar):
             # The writer has just put a new version in place.
             version, answer = again, ask(again)
-    if own and answer.put_back and own.storage.put_back(Slot(own.path, partition), answer.put_back):
+    if own and answer.put_back and own.storage.put_back(AssetPartition(own.path, partition), answer.put_back):
         # The node's organization has rolled back the version that was found.
         version = asset.find(partition)
         answer = ask(version)
@@ -146,14 +148,14 @@ def admitted(
     causes = why_refused(answer, partners=asset.partners)
     reasons = "; ".join((cause.message or cause.code).removesuffix(".") for cause in causes)
     message = f"Input {words_of(asset.name, partition)} ({version.where}) was rejected: {reasons}."
-    raise NotAdmittedError(message, causes, version.digest)
+    raise InputRejectedError(message, causes, version.digest)
 
 
 def _recover_staged(
-    asset: StoredAsset, partition: str, ask: Callable[[StoredVersion[C]], ReadAnswer]
+    asset: StoredAsset, partition: str, ask: Callable[[StoredVersion[C]], ReadResponse]
 ) -> StoredVersion[C] | None:
     """Put in place a recorded version whose writer ended too early, and return it; None if there is none."""
-    storage, slot = asset.storage, Slot(asset.path, partition)
+    storage, slot = asset.storage, AssetPartition(asset.path, partition)
     for staged in storage.unfinished(slot):
         answer = ask(staged)
         if not answer.admitted or not answer.sidecar:
@@ -168,7 +170,7 @@ def _recover_staged(
     return None
 
 
-def _with_record(version: StoredVersion[C], answer: ReadAnswer) -> StoredVersion[C]:
+def _with_record(version: StoredVersion[C], answer: ReadResponse) -> StoredVersion[C]:
     return replace(version, rows=answer.rows, actuation=answer.actuation)
 
 
@@ -189,9 +191,9 @@ def finish_recorded(client: NodeClient, asset: StoredAsset, partition: str, real
         FileError: the disk refuses.
         NodeError: the node gives no answer.
     """
-    storage, slot = asset.storage, Slot(asset.path, partition)
+    storage, slot = asset.storage, AssetPartition(asset.path, partition)
     for staged in storage.unfinished(slot):
-        form = ReadForm("", asset.name, staged.digest, staged.size, partition, realm=realm)
+        form = ReadRequest("", asset.name, staged.digest, staged.size, partition, realm=realm)
         answer = client.read(form)
         if _is_unknown(answer):
             # The writer's last request may have arrived at the same time as this one. The node handles it before the
@@ -203,7 +205,7 @@ def finish_recorded(client: NodeClient, asset: StoredAsset, partition: str, real
             storage.sweep(slot, staged)
 
 
-def _is_unknown(answer: ReadAnswer) -> bool:
+def _is_unknown(answer: ReadResponse) -> bool:
     return any(cause.code in _UNKNOWN for cause in answer.causes)
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import parts_of
@@ -24,11 +24,11 @@ from comity.steps.tables.formats import CsvSettings
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
-    from comity.node.data_subjects.subject_index import Subjects
-    from comity.protocol.exchange.sealing import Heading
+    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.protocol.exchange.sealing import SealedFileHeader
     from comity.steps.storage.declared_columns import DeclaredColumns
     from comity.steps.tables.arrow import Table
-    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.batches import BatchedTable
 
 Reversibility: TypeAlias = Literal["versioned", "swap"]
 """Whether a store can undo a version that was found wrong. `versioned`: it keeps the version before, and puts it back.
@@ -78,14 +78,14 @@ class StorableTable(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Slot:
+class AssetPartition:
     """One partition of an asset, or a whole asset without partitions: the parts of the asset's key, and a partition."""
 
     path: tuple[str, ...]
     partition: str = ""
 
     @classmethod
-    def named(cls, name: str, partition: str) -> Slot:
+    def named(cls, name: str, partition: str) -> AssetPartition:
         return cls(parts_of(name), partition)
 
     @property
@@ -112,9 +112,9 @@ class MeasuredVersion:
     columns: Sequence[str] = ()
     bound_by: Literal["", "nothing", "table", "value"] = ""
     """As in `ActuationForm`."""
-    dataset: DatasetForm | None = field(default=None, compare=False)
+    dataset: DatasetLocation | None = field(default=None, compare=False)
     """The place of the version, if it is known."""
-    subjects: Subjects | None = field(default=None, repr=False)
+    subjects: SubjectSet | None = field(default=None, repr=False)
     """The people about whom the version holds decisions, if its asset names their column."""
     index: str = ""
     """The digest of their index, once the node has it."""
@@ -169,7 +169,7 @@ class StoredVersion(Generic[C]):
     rows: int | None = None
     actuation: str = ""
     salted: bool = False
-    sealed: tuple[Heading, Callable[[bytes], C]] | None = field(default=None, compare=False)
+    sealed: tuple[SealedFileHeader, Callable[[bytes], C]] | None = field(default=None, compare=False)
     fetched: bool = False
     unfiltered: tuple[str, int] | None = None
 
@@ -214,17 +214,17 @@ class Storage(ABC, Generic[P, S]):
         """
         return nullcontext(self)
 
-    def unsettled(self, slots: Sequence[Slot]) -> Sequence[Slot]:
+    def unsettled(self, slots: Sequence[AssetPartition]) -> Sequence[AssetPartition]:
         """The given slots that may have staged versions."""
         return slots
 
-    def expecting(self, slots: Sequence[Slot]) -> Self:
+    def expecting(self, slots: Sequence[AssetPartition]) -> Self:
         """This store, prepared for reading the current versions of these slots in this order."""
         del slots
         return self
 
     @abstractmethod
-    def require_place(self, *slots: Slot) -> None:
+    def require_place(self, *slots: AssetPartition) -> None:
         """Check that slots can be kept under their names. Otherwise the work on them does not begin.
 
         Raises:
@@ -232,11 +232,11 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def dataset(self, slot: Slot) -> DatasetForm | None:
+    def dataset(self, slot: AssetPartition) -> DatasetLocation | None:
         """The place in which readers find a slot, as OpenLineage names it."""
 
     @abstractmethod
-    def prepare(self, table: Table | Batches) -> P:
+    def prepare(self, table: Table | BatchedTable) -> P:
         """Bring a table into the form that the store keeps. Nothing is written.
 
         Raises:
@@ -254,7 +254,7 @@ class Storage(ABC, Generic[P, S]):
             UnwritableError: the store does not accept the table.
         """
 
-    def to_seal(self, prepared: P, heading: Heading, key: bytes) -> P:
+    def to_seal(self, prepared: P, heading: SealedFileHeader, key: bytes) -> P:
         """A prepared table that `stage` writes sealed. Raises: FileError: this store cannot seal."""
         del prepared, key
         raise FileError(f"Cannot seal {heading.asset}, because this store does not support sealing.")
@@ -264,7 +264,7 @@ class Storage(ABC, Generic[P, S]):
         return prepared
 
     @abstractmethod
-    def stage(self, slot: Slot, prepared: P) -> S:
+    def stage(self, slot: AssetPartition, prepared: P) -> S:
         """Write a prepared table where no reader looks."""
 
     @abstractmethod
@@ -284,7 +284,7 @@ class Storage(ABC, Generic[P, S]):
         """Writes the file in which a verified version travels: a file as it is, with its salt, or else Parquet."""
 
     @abstractmethod
-    def promote(self, slot: Slot, staged: S, sidecar: bytes) -> None:
+    def promote(self, slot: AssetPartition, staged: S, sidecar: bytes) -> None:
         """Put a staged version that the node has recorded in the place of the version before, at once.
 
         If a later version is already in place, this version becomes an earlier one. Another process may have promoted
@@ -295,7 +295,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def put_back(self, slot: Slot, digest: str) -> bool:
+    def put_back(self, slot: AssetPartition, digest: str) -> bool:
         """Put an earlier version with this digest (hex) back in place, at once.
 
         The versions after it are rolled back, and do not count among the versions that are kept. Returns whether the
@@ -314,11 +314,11 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def put(self, slot: Slot, prepared: P) -> None:
+    def put(self, slot: AssetPartition, prepared: P) -> None:
         """Put a version in place that no policy covers. It has no sidecar."""
 
     @abstractmethod
-    def find(self, slot: Slot, words: str) -> StoredVersion[Any]:
+    def find(self, slot: AssetPartition, words: str) -> StoredVersion[Any]:
         """The version that is in place. `words` name the slot in errors.
 
         Raises:
@@ -326,11 +326,11 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def unfinished(self, slot: Slot) -> Iterator[StoredVersion[Any]]:
+    def unfinished(self, slot: AssetPartition) -> Iterator[StoredVersion[Any]]:
         """Yield the last staged versions, at most `NEXT_MAX`, the oldest first. They are read on demand."""
 
     @abstractmethod
-    def finish(self, slot: Slot, staged: StoredVersion[Any], sidecar: bytes) -> None:
+    def finish(self, slot: AssetPartition, staged: StoredVersion[Any], sidecar: bytes) -> None:
         """Promote a version that another process has staged, and that the node has recorded.
 
         That process may still be running, and the record may belong to another staged version with the same content.
@@ -338,7 +338,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def sweep(self, slot: Slot, staged: StoredVersion[Any]) -> None:
+    def sweep(self, slot: AssetPartition, staged: StoredVersion[Any]) -> None:
         """Delete a staged version that the node does not know, if its writer must have ended."""
 
 

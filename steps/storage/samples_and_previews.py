@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from comity.node.client import StepAnswer
+    from comity.node.client import StepResponse
     from comity.steps.tables.arrow import Table
 
 SAMPLE_ROWS_MAX: Final = 1_000
@@ -18,7 +18,7 @@ IN_PLACE: Final = "staged"
 """The results replace the version before."""
 
 
-def kept_in(answer: StepAnswer) -> str:
+def kept_in(answer: StepResponse) -> str:
     """The place for the results of a step: `IN_PLACE`, or the name of a separate folder, such as `preview/pr-12`."""
     return answer.way if answer.way != IN_PLACE else answer.apart or IN_PLACE
 

@@ -15,7 +15,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.enforcement.obligations import require_known
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
-from comity.steps.storage.interfaces import FileError, Slot, Storage, StoredVersion, portions
+from comity.steps.storage.interfaces import AssetPartition, FileError, Storage, StoredVersion, portions
 from comity.steps.storage.samples_and_previews import IN_PLACE
 from comity.steps.tables.formats import UnwritableError
 
@@ -83,7 +83,7 @@ class Store(ABC):
     def input(self, name: str, path: Sequence[str], *, partners: bool = False) -> InputAsset[Any]:
         return self.of_partner(name) if partners else self.own(name, path)
 
-    def copies(self, member: str, slot: Slot) -> PartnerCopies | None:
+    def copies(self, member: str, slot: AssetPartition) -> PartnerCopies | None:
         """The copies of a partition for partners; None if the asset is not published.
 
         Raises:
@@ -92,7 +92,9 @@ class Store(ABC):
         del member, slot
         return None
 
-    def require_place(self, folder: str, slots: Sequence[Slot], permitted: Sequence[PermittedOutput]) -> None:
+    def require_place(
+        self, folder: str, slots: Sequence[AssetPartition], permitted: Sequence[PermittedOutput]
+    ) -> None:
         """Check before the work that some slots could be written, each under its permit if it has one.
 
         Raises:
@@ -127,7 +129,7 @@ class Store(ABC):
             return self.in_place.adopt(value)
         return self.in_place.prepare(with_kind(returned_table(value), kind_of(value)))
 
-    def write_ungoverned(self, tables: Mapping[Slot, object], folder: str = IN_PLACE) -> None:
+    def write_ungoverned(self, tables: Mapping[AssetPartition, object], folder: str = IN_PLACE) -> None:
         """Write tables that no policy covers, in place or to a preview's folder. They get no record."""
         prepared = ((slot, self.prepare_ungoverned(table)) for slot, table in tables.items())
         for some in portions(prepared, lambda pair: pair[1]):

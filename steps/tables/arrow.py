@@ -23,8 +23,8 @@ from comity.protocol.serialization.name_escaping import column_spelled
 from comity.steps.tables import csv_cells
 from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
 from comity.steps.tables.formats import (
+    FileFormat,
     FileFormatError,
-    Format,
     UnwritableError,
     is_table,
     streams_itself,
@@ -51,14 +51,14 @@ pc: Any = importlib.import_module("pyarrow.compute")
 pd: Any = importlib.import_module("pandas")
 
 
-class _Parquet:
+class _LazyParquetModule:
     """`pyarrow.parquet` for writing, from its first use. It loads clients of cloud stores, so it is slow."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(importlib.import_module("pyarrow.parquet"), name)
 
 
-pq: Any = _Parquet()
+pq: Any = _LazyParquetModule()
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -79,7 +79,7 @@ _POLARS_ONLY: Final = re.compile(r"(?<![\w'\"])(Object|U?Int128)(?=$|[,)}])")
 
 
 @dataclass(frozen=True, slots=True)
-class ReadBounds:
+class ReadLimits:
     """Limits for a table that somebody else made: its bytes in memory, and the number of rows in its record."""
 
     bytes_max: int
@@ -192,7 +192,7 @@ def without_views(table: Table) -> Table:
 
 
 @shows_no_value
-def table_bytes(table: Table, form: Format) -> bytes:
+def table_bytes(table: Table, form: FileFormat) -> bytes:
     """Write a table: the same bytes for the same table, whatever its chunks and metadata.
 
     Of pandas' metadata, only the types of columns are written.
@@ -206,7 +206,7 @@ def table_bytes(table: Table, form: Format) -> bytes:
         raise format_error(table, form) from None
 
 
-def _encode_table(table: Table, form: Format) -> bytes:
+def _encode_table(table: Table, form: FileFormat) -> bytes:
     if form == "csv":
         return csv_cells.table_csv(table)
     sink = io.BytesIO()
@@ -232,7 +232,7 @@ def in_schema(table: Table, schema: Any) -> Table:
     return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
 
 
-def format_error(table: Table, form: Format) -> UnwritableError:
+def format_error(table: Table, form: FileFormat) -> UnwritableError:
     """Explain a failed write by finding the first column that also fails on its own."""
     for position, field in enumerate(table.schema):
         try:
@@ -258,7 +258,7 @@ def _suggest_conversion(field: Any) -> str:
 
 
 @shows_no_value
-def parse_table(data: bytes, form: Format, *, as_arrow: bool, bounds: ReadBounds | None = None) -> object:
+def parse_table(data: bytes, form: FileFormat, *, as_arrow: bool, bounds: ReadLimits | None = None) -> object:
     """Read a table from bytes that were verified before: a pandas DataFrame, or an Arrow table.
 
     Raises:
@@ -276,7 +276,7 @@ def parse_table(data: bytes, form: Format, *, as_arrow: bool, bounds: ReadBounds
 
 
 @shows_no_value
-def written_table(data: bytes, form: Format) -> Table:
+def written_table(data: bytes, form: FileFormat) -> Table:
     """The table that the work has written itself, unchanged. In CSV, each cell is its text.
 
     Raises:
@@ -321,7 +321,7 @@ def csv_summary(data: bytes, columns: Iterable[str], *, adopted: bool = False) -
         return CsvSummary(tuple(names), table.num_rows, table.select(wanted))
 
 
-def _read_within(file: ParquetReader, bounds: ReadBounds) -> Table:
+def _read_within(file: ParquetReader, bounds: ReadLimits) -> Table:
     """Read a Parquet file in batches of rows, because a few bytes of the file may stand for any number of values."""
     rows = file.rows
     if bounds.rows is not None and rows != bounds.rows:
@@ -347,14 +347,14 @@ def _read_within(file: ParquetReader, bounds: ReadBounds) -> Table:
     return pa.Table.from_arrays(columns, schema=file.schema)
 
 
-def _check_csv(data: bytes, bounds: ReadBounds) -> None:
+def _check_csv(data: bytes, bounds: ReadLimits) -> None:
     """Check the size of a CSV table in memory. Short lines count in full: they get as many cells as the first line."""
     lines = data.count(b"\n") + data.count(b"\r")
     columns = data.partition(b"\n")[0].count(b",") + 1
     _check_size(len(data) + lines * columns * CELL_BYTES_MIN, bounds)
 
 
-def _check_size(size: int, bounds: ReadBounds) -> None:
+def _check_size(size: int, bounds: ReadLimits) -> None:
     if size > bounds.bytes_max:
         raise unwritable(
             "table_too_large",
@@ -369,9 +369,9 @@ def column_names(table: Any) -> list[str]:
 
 
 @contextmanager
-def parsing(form: Format) -> Generator[None]:
+def parsing(form: FileFormat) -> Generator[None]:
     """A context in which bytes are parsed. The errors of a reader become an `UnwritableError` that shows no value."""
-    hints: dict[Format, str] = {
+    hints: dict[FileFormat, str] = {
         "csv": "It must be UTF-8, and every row must have as many fields as the header.",
         "parquet": 'If it is a CSV file, set `format = "csv"`.',
     }

@@ -37,19 +37,19 @@ _REFERENCE_BYTES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Batches:
+class BatchedTable:
     """A large table: its schema, and its rows as small tables. They can be read once."""
 
     schema: Any
     tables: Iterator[Table]
 
-    def replace_schema_metadata(self, metadata: Any) -> Batches:
+    def replace_schema_metadata(self, metadata: Any) -> BatchedTable:
         """The same table with other metadata, as Arrow's tables have this method."""
         return replace(self, schema=self.schema.with_metadata(metadata))
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class BatchSource:
     """A value that gives its table in batches.
 
     `read` takes the names of some columns, or None for all. Without `again`, it can be called only once.
@@ -59,15 +59,15 @@ class Source:
     again: bool = True
 
 
-def source_of(value: object) -> Source | None:
+def source_of(value: object) -> BatchSource | None:
     """The batches of a value; None for a value that is handled as a whole, such as a data frame of pandas.
 
     Raises:
         UnwritableError: values of a relation of DuckDB would change in Arrow.
     """
     untyped: Any = value
-    if isinstance(value, Batches):
-        return Source(lambda _: untyped.tables, again=False)
+    if isinstance(value, BatchedTable):
+        return BatchSource(lambda _: untyped.tables, again=False)
     if is_query(value):
         # Older versions of polars only collect a query as a whole.
         return _source(_of_query, untyped) if hasattr(untyped, "collect_batches") else None
@@ -85,13 +85,13 @@ def next_batch(batches: Iterator[Any]) -> Any:
     return next(batches, None)
 
 
-def _source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], value: Any) -> Source:
+def _source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], value: Any) -> BatchSource:
     def shown(names: Sequence[str] | None) -> Iterator[Table]:
         tables = read(value, names)
         while (table := next_batch(tables)) is not None:
             yield table
 
-    return Source(shown)
+    return BatchSource(shown)
 
 
 def _of_query(query: Any, names: Sequence[str] | None) -> Iterator[Table]:
@@ -142,23 +142,23 @@ def first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[Table]
     return first, None
 
 
-def in_batches(table: Table | Batches) -> Batches | None:
+def in_batches(table: Table | BatchedTable) -> BatchedTable | None:
     """A large table in batches; None for a small one."""
-    if isinstance(table, Batches):
+    if isinstance(table, BatchedTable):
         return table
-    return Batches(table.schema, _of_table(table, None)) if bytes_of(table) >= LARGE_BYTES else None
+    return BatchedTable(table.schema, _of_table(table, None)) if bytes_of(table) >= LARGE_BYTES else None
 
 
-def whole(table: Table | Batches) -> Table:
+def whole(table: Table | BatchedTable) -> Table:
     """A table in memory as a whole."""
-    if not isinstance(table, Batches):
+    if not isinstance(table, BatchedTable):
         return table
     return pa.concat_tables(chain([table.schema.empty_table()], table.tables)).replace_schema_metadata(
         table.schema.metadata
     )
 
 
-def returned_table(value: object) -> Table | Batches:
+def returned_table(value: object) -> Table | BatchedTable:
     """The table that a step returned, in batches if it is large. Raises as `arrow_table`."""
     source = source_of(value)
     if source is None:
@@ -166,7 +166,7 @@ def returned_table(value: object) -> Table | Batches:
     first, rest = first_batches(source.read(None))
     if rest is None:
         return pa.concat_tables(first) if first else arrow_table(value)
-    return Batches(first[0].schema, chain(first, rest))
+    return BatchedTable(first[0].schema, chain(first, rest))
 
 
 @shows_no_value

@@ -42,7 +42,7 @@ _MIXER: Final = 0x9E3779B97F4A7C15
 _UNMIXER: Final[int] = pow(_MIXER, -1, 2**64)
 
 
-class CardNumbers:
+class CardNumberCounter:
     """The numbers of 13 to 19 digits in the texts of one column. `harmless` has numbers that are left out."""
 
     def __init__(self, harmless: Collection[str]) -> None:

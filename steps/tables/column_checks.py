@@ -19,7 +19,7 @@ from comity.steps.tables.data_frames import in_kind, kind_of
 from comity.steps.tables.formats import pluralize, unwritable
 from comity.steps.tables.pandas_types import TEXTS, decoded
 
-Window: TypeAlias = tuple[datetime, datetime]
+TimeWindow: TypeAlias = tuple[datetime, datetime]
 """A time from the first to before the second."""
 
 _WHOLE: Final = re.compile(r"-?(0|[1-9][0-9]*)")
@@ -107,7 +107,7 @@ def _plain(kind: Any) -> Any:
 
 
 @shows_no_value
-def count_outside(table: Table, column: str, wanted: str | Window, *, typed: bool = True) -> int:
+def count_outside(table: Table, column: str, wanted: str | TimeWindow, *, typed: bool = True) -> int:
     """Count the rows whose value in a column is not the wanted key, or not a time within the wanted window.
 
     A missing value counts as outside. Times without a zone count as local times in the window's zone. If an hour comes
@@ -127,7 +127,7 @@ def count_outside(table: Table, column: str, wanted: str | Window, *, typed: boo
 
 
 @shows_no_value
-def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict[str, object]:
+def split(value: Any, belongs: Mapping[str, Mapping[str, str | TimeWindow]]) -> dict[str, object]:
     """Split a table into the tables of several partitions, each of the same kind.
 
     Args:
@@ -186,7 +186,7 @@ def _sql_values(table: Table, expressions: Sequence[str]) -> Table | None:
     return values.rename_columns(list(expressions))
 
 
-def _inside(values: Any, wanted: str | Window, *, typed: bool) -> Any:
+def _inside(values: Any, wanted: str | TimeWindow, *, typed: bool) -> Any:
     """Whether each value of a column is the wanted key, or a time within the wanted window."""
     if pa.types.is_null(values.type):
         return pa.array([False] * len(values), pa.bool_())

@@ -14,7 +14,7 @@ import numpy as np
 
 from comity.node.client.column_schemas import LABELS_MAX, SHAPE_ROWS, ColumnShape, ShapeType
 from comity.steps.tables.arrow import is_reader, pa, pc, without_views
-from comity.steps.tables.column_values import Column, columns_computed, columns_in_memory
+from comity.steps.tables.column_values import LazyColumn, columns_computed, columns_in_memory
 from comity.steps.tables.contact_values import kind_in
 from comity.steps.tables.parquet_batches import ParquetTable
 from comity.steps.tables.pii_heuristics import resemblance
@@ -30,7 +30,7 @@ _EXTENSIONS: Final[dict[str, ShapeType]] = {
 }
 
 
-class _Sample:
+class _ColumnSample:
     """Every n-th filled cell of a column that comes in batches. The step doubles whenever the sample is too large."""
 
     def __init__(self) -> None:
@@ -63,14 +63,14 @@ def shapes_in(value: object, names: Collection[str] | None = None) -> list[Colum
     A lazy table is computed once more. A reader of Arrow is left unread. A relation of DuckDB over such a reader is
     used up, so pass the first result of `read_twice`.
     """
-    samples: dict[str, _Sample] = {}
+    samples: dict[str, _ColumnSample] = {}
     unreadable = set[str]()
     with suppress(Exception):
         listed = value.columns if isinstance(value, ParquetTable) else columns_in(value)
-        samples = {name: _Sample() for name in listed or ()}
+        samples = {name: _ColumnSample() for name in listed or ()}
     with suppress(Exception):
         for column in _columns(value, names):
-            sample = samples.setdefault(column.name, _Sample())
+            sample = samples.setdefault(column.name, _ColumnSample())
             if names is None or column.name in names:
                 try:
                     sample.add(column.read())
@@ -83,7 +83,7 @@ def shapes_in(value: object, names: Collection[str] | None = None) -> list[Colum
     return list(shapes.values())
 
 
-def _columns(value: Any, names: Collection[str] | None) -> Iterator[Column]:
+def _columns(value: Any, names: Collection[str] | None) -> Iterator[LazyColumn]:
     if isinstance(value, ParquetTable):
         chosen = [name for name in value.columns if names is None or name in names]
         for table in chain([value.schema.empty_table()], value.rows_of(chosen)):

@@ -20,7 +20,7 @@ from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, in_kind, ki
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import is_batch_frame, is_spark, is_table, unwritable
 from comity.steps.tables.parquet_batches import ParquetTable
-from comity.steps.tables.table_inspection import SeenTable, array_of, columns_in, is_columnar
+from comity.steps.tables.table_inspection import InspectedTable, array_of, columns_in, is_columnar
 
 ENGINE_ROWS: Final = 100_000
 """Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""
@@ -37,7 +37,7 @@ _UUID_BYTES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class LazyColumn:
     """A column of a table, or of one of its batches or partitions. `read` gives its cells as an array of Arrow."""
 
     name: str
@@ -45,7 +45,7 @@ class Column:
     read: Callable[[], Any]
 
 
-def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Column]:
+def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[LazyColumn]:
     """The columns of the tables in a value. Nothing is computed or consumed, so a lazy table has none.
 
     With `unchanging`, the columns keep their cells if somebody changes the value.
@@ -54,16 +54,18 @@ def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Colum
     if isinstance(value, pd.DataFrame | pd.Series):
         frame: Any = pd.DataFrame(value)
         for cells in (*_index_levels(frame.index), *(cells for _, cells in frame.items())):
-            yield Column(
+            yield LazyColumn(
                 str(cells.name), len(frame), partial(_of_pandas, cells.copy() if unchanging else cells)
             )
     elif kind == ARROW:
         for place, name in enumerate(value.column_names):
-            yield Column(name, len(value), partial(value.select([place]).column, 0))
+            yield LazyColumn(name, len(value), partial(value.select([place]).column, 0))
     elif kind == POLARS:
-        yield from (Column(cells.name, len(cells), cells.clone().to_arrow) for cells in value.get_columns())
+        yield from (
+            LazyColumn(cells.name, len(cells), cells.clone().to_arrow) for cells in value.get_columns()
+        )
     elif isinstance(value, ParquetTable):
-        yield from (Column(name, len(value), partial(_in_file, value, name)) for name in value.columns)
+        yield from (LazyColumn(name, len(value), partial(_in_file, value, name)) for name in value.columns)
     elif _has_parts(value):
         for part in value.values():
             yield from columns_in_memory(part, unchanging=unchanging)
@@ -141,15 +143,15 @@ def _is_used_up(relation: Any) -> bool:
     return True
 
 
-def columns_computed(value: Any) -> Iterator[Column]:
+def columns_computed(value: Any) -> Iterator[LazyColumn]:
     """As `columns_in_memory`, also for a query or a stored table, which are read in batches.
 
     Raises:
         UnwritableError: a query fails, or would give no rows to the next reader.
     """
-    if is_batch_frame(frame := value.frame if isinstance(value, SeenTable) else value):
+    if is_batch_frame(frame := value.frame if isinstance(value, InspectedTable) else value):
         yield from columns_in_memory(frame.limit(ENGINE_ROWS).toPandas())
-    elif isinstance(value, SeenTable):
+    elif isinstance(value, InspectedTable):
         yield from (column for part in value.parts(value.names) for column in columns_in_memory(part))
     elif _has_parts(value):
         for part in value.values():

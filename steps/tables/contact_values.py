@@ -17,9 +17,9 @@ import numpy as np
 
 from comity.node.client.column_schemas import FINDINGS_MAX, ContactKind
 from comity.steps.tables.arrow import pa, pc, shows_no_value
-from comity.steps.tables.card_numbers import CardNumbers
+from comity.steps.tables.card_numbers import CardNumberCounter
 from comity.steps.tables.column_values import (
-    Column,
+    LazyColumn,
     bytes_in,
     columns_in_memory,
     is_number_or_time,
@@ -59,7 +59,7 @@ _IBAN: Final = re.compile(r"[a-z]{2}[0-9]{2}[a-z0-9]{11,30}")
 _IBAN_MODULUS: Final = 97
 
 
-class ContactSearch:
+class PiiScanner:
     """The search of one column. Its result depends neither on the order of the rows, nor on their batches.
 
     Args:
@@ -69,7 +69,7 @@ class ContactSearch:
     def __init__(self, harmless: Collection[str] = ()) -> None:
         self._harmless = frozenset(map(compared, harmless))
         self._values: dict[ContactKind, set[str]] = {kind: set() for kind in FINDERS}
-        self._cards = CardNumbers(self._harmless)
+        self._cards = CardNumberCounter(self._harmless)
 
     @shows_no_value
     def add(self, values: Any) -> None:
@@ -144,7 +144,7 @@ def _holding_text(cells: Any) -> Any:
 
 def kind_in(batches: Iterable[Any]) -> ContactKind | None:
     """The kind of which a column has most, as advice. A column of national telephone numbers counts too."""
-    search, is_national = ContactSearch(), False
+    search, is_national = PiiScanner(), False
     for cells in batches:
         search.add(cells)
         samples = (pc.unique(spelled(sample_of(leaf, SAMPLE_CELLS))) for leaf in _text_leaves(cells))
@@ -156,7 +156,7 @@ def kind_in(batches: Iterable[Any]) -> ContactKind | None:
 
 def contact_columns(value: object) -> dict[str, ContactKind]:
     """The columns of a table in memory whose values look like contact or account data."""
-    parts: dict[str, list[Column]] = {}
+    parts: dict[str, list[LazyColumn]] = {}
     for column in columns_in_memory(value):
         parts.setdefault(column.name, []).append(column)
     kinds: dict[str, ContactKind | None] = {

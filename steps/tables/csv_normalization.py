@@ -112,7 +112,7 @@ _SERIES: Final = 8
 """Numbers that hardly rise from column to column by chance."""
 
 Row: TypeAlias = list[str]
-Lines: TypeAlias = Sequence[tuple[int, Row]]
+NumberedRows: TypeAlias = Sequence[tuple[int, Row]]
 """Rows, each with the number of the line in which it begins."""
 
 
@@ -125,7 +125,7 @@ def uniform_csv(data: bytes, settings: CsvSettings) -> bytes:
     """
     # Python's limit is shorter than the longest row. It holds for the whole process.
     csv.field_size_limit(max(csv.field_size_limit(), csv_cells.ROW_BYTES_MAX))
-    table = _recognised(_File(data, _encoding_of(data, settings)), settings)
+    table = _recognised(_CsvFile(data, _encoding_of(data, settings)), settings)
     written = data if table.is_uniform() else _uniform_bytes(table)
     changed: list[str] = []
     # Otherwise the decimal sign is a point, because numbers with a comma would need quotes.
@@ -141,7 +141,7 @@ def uniform_csv(data: bytes, settings: CsvSettings) -> bytes:
 def with_commas(data: bytes) -> bytes:
     """A file that is only checked, in UTF-8 and with commas. A file with several readings is returned as it is."""
     with contextlib.suppress(UnwritableError):
-        table = _recognised(_File(data, _encoding_of(data, CsvSettings())), CsvSettings())
+        table = _recognised(_CsvFile(data, _encoding_of(data, CsvSettings())), CsvSettings())
         if (table.file.encoding, table.file.separator) != (_UTF8, ","):
             return _uniform_bytes(table)
     return data
@@ -152,7 +152,7 @@ class _MissingHeaderError(FileFormatError):
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
+class _CsvFile:
     """A file with its encoding and separator. `padded`: spaces are around the separators."""
 
     data: bytes
@@ -190,13 +190,13 @@ class _File:
                 f"Line {line} of the CSV file has an unclosed quote, or text after a closing quote."
             ) from None
 
-    def sample(self, above: int) -> Lines:
+    def sample(self, above: int) -> NumberedRows:
         """The first rows with a value."""
         return list(islice((numbered for numbered in self.rows(above) if numbered[1]), SAMPLE_ROWS))
 
 
 @dataclass(frozen=True, slots=True)
-class _Table:
+class _CsvLayout:
     """A file with its recognised reading.
 
     Attributes:
@@ -207,7 +207,7 @@ class _Table:
         notes: rows of the table look like notes.
     """
 
-    file: _File
+    file: _CsvFile
     above: int
     names: Row
     kept: Sequence[int]
@@ -308,7 +308,7 @@ def _encoding_of(data: bytes, settings: CsvSettings) -> str:
 
 def _is_binary(data: bytes, encoding: str) -> bool:
     """Whether the first line has a zero character, in a file that is not UTF-8."""
-    first_line = _File(data, encoding).text().readline(_DECODED_BYTES)
+    first_line = _CsvFile(data, encoding).text().readline(_DECODED_BYTES)
     return "\0" in first_line and not _is_text(data, _UTF8)
 
 
@@ -323,7 +323,7 @@ def _is_text(data: bytes, encoding: str) -> bool:
     return True
 
 
-def _recognised(file: _File, settings: CsvSettings) -> _Table:
+def _recognised(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
     marked = _ABOVE.match(file.text().read(_BEGINNING))
     above = settings.header - 1 if settings.header or not marked else marked[0].count("\n")
     file = _with_separator(file, above, settings.separator or (marked and marked[1]) or "")
@@ -360,10 +360,10 @@ def _recognised(file: _File, settings: CsvSettings) -> _Table:
     has_first = not below or any(row[0].strip() for row in below) or len(names) == 1
     kept = [place for place, name in enumerate(names) if name.strip() or (not place and has_first)]
     notes = any(_NOTE.match(row[0]) for row in below if any(map(str.strip, row[1:])))
-    return _Table(file, line - 1, names, kept, units=bool(settings.units), notes=notes)
+    return _CsvLayout(file, line - 1, names, kept, units=bool(settings.units), notes=notes)
 
 
-def _fitting(rows: Lines) -> tuple[int, list[bool]]:
+def _fitting(rows: NumberedRows) -> tuple[int, list[bool]]:
     """The number of cells that most rows have, and for each row whether it has a cell for each column with a value."""
     below = list(dropwhile(lambda row: row[1][0].startswith("#"), rows)) or rows
     width = Counter(len(row) for _, row in below).most_common(1)[0][0]
@@ -374,7 +374,7 @@ def _fitting(rows: Lines) -> tuple[int, list[bool]]:
     return width, [last <= columns <= len(row) for last, (_, row) in zip(filled, rows, strict=True)]
 
 
-def _with_separator(file: _File, above: int, separator: str) -> _File:
+def _with_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
     """The file with the separator that divides most of the first rows alike."""
     parts: dict[str, float] = {}
     for candidate in separator or _SEPARATORS:
@@ -410,7 +410,7 @@ def _with_separator(file: _File, above: int, separator: str) -> _File:
     return file
 
 
-def _refuse_letter(file: _File, settings: CsvSettings) -> NoReturn:
+def _refuse_letter(file: _CsvFile, settings: CsvSettings) -> NoReturn:
     """Refuse the file, naming the first byte that its encoding cannot decode, and the remedy."""
     line, row = next((numbered for numbered in file.rows(0) if _LOST in "".join(numbered[1])), (1, [_LOST]))
     column = next(column for column, cell in enumerate(row, 1) if _LOST in cell)
@@ -433,7 +433,7 @@ def _refuse_letter(file: _File, settings: CsvSettings) -> NoReturn:
     )
 
 
-def _uniform_bytes(table: _Table) -> bytes:
+def _uniform_bytes(table: _CsvLayout) -> bytes:
     sink = io.BytesIO()
     text = io.TextIOWrapper(sink, "utf-8", newline="")
     needed = csv.writer(text, lineterminator="\n")
@@ -446,7 +446,7 @@ def _uniform_bytes(table: _Table) -> bytes:
     return sink.getvalue()
 
 
-def _columns_text_by_quotes(table: _Table, data: bytes) -> list[str]:
+def _columns_text_by_quotes(table: _CsvLayout, data: bytes) -> list[str]:
     """The columns whose cells are text only by their quotes in the file. `data` is the table in the one form."""
     names = csv_cells.column_names(data)
     texts = csv_cells.cells(data, names, names)
@@ -466,7 +466,7 @@ def _columns_text_by_quotes(table: _Table, data: bytes) -> list[str]:
     return [names[place] for place in wanted if bare or csv_cells.would_merge(texts.column(place))]
 
 
-def _with_points(table: _Table, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
+def _with_points(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
     """The uniform `data` with decimal points and no signs between thousands, and the columns that have changed.
 
     If `decimal` is empty, the sign is unknown, and a column of numbers that would change is refused.
@@ -511,7 +511,7 @@ def _are_numbers(column: Any, sign: str) -> bool:
     return bool(pc.all(pc.or_(numbers, nothing), min_count=0).as_py())
 
 
-def _header_problem(rows: Lines, *, header: bool, units: bool | None) -> FileFormatError | None:
+def _header_problem(rows: NumberedRows, *, header: bool, units: bool | None) -> FileFormatError | None:
     """Return an error if the first row may not be the header, or None if it is.
 
     Names are unlike the cells below them: text above numbers. A row is no names if a cell goes on below, as `4711` does

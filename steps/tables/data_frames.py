@@ -20,7 +20,7 @@ import msgspec
 
 from comity.steps.tables.arrow import Table, arrow_table, gives_table, pd, shows_no_value
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.frame_layout import Layout, read_layout, with_layout
+from comity.steps.tables.frame_layout import FrameLayout, read_layout, with_layout
 from comity.steps.tables.pandas_types import KIND, pa, schema_metadata, to_original_frame
 from comity.steps.tables.parquet_batches import ParquetTable, query_of, reader_of, relation_of
 from comity.steps.tables.parquet_types import restore_types, unify_categories
@@ -74,7 +74,7 @@ def of_pandas(table: Table) -> Table:
 
 
 @dataclass(frozen=True, slots=True)
-class WantedTableType:
+class RequestedTableType:
     """The tables that an input of a step asks for.
 
     Attributes:
@@ -89,7 +89,7 @@ class WantedTableType:
     columns: Sequence[str] | None
 
     @classmethod
-    def of(cls, annotation: object, columns: Sequence[str] | None) -> WantedTableType:
+    def of(cls, annotation: object, columns: Sequence[str] | None) -> RequestedTableType:
         """The tables that a type asks for."""
         named = list(_classes_in(annotation))
         kind = next((kind for part in named if (kind := kind_of_class(part)) is not None), None)
@@ -227,7 +227,7 @@ def _joined(tables: Sequence[Table]) -> Table:
         ) from None
 
 
-def _merge_layouts(tables: Sequence[Table]) -> Layout | None:
+def _merge_layouts(tables: Sequence[Table]) -> FrameLayout | None:
     """Return the first layout, with the labels of all partitions. Those of a pivot table can differ."""
     layouts = [layout for table in tables if (layout := read_layout(table.schema))]
     labels = {name: parts for layout in layouts for name, parts in layout.labels.items()}

@@ -220,7 +220,7 @@ def _bytes_of(values: Any) -> memoryview:
     return memoryview(np.ascontiguousarray(values)).cast("B")
 
 
-class LargeDigest:
+class LargeTableHasher:
     """Hashes the rows of a large table that pass through it, within a context."""
 
     def __init__(self, schema: Any) -> None:

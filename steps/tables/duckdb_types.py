@@ -33,7 +33,7 @@ ENUM: Final = "ENUM"
 _KNOWN: Final = ("", ENUM, *WHOLE, *AS_TEXT, *OPAQUE)
 NESTED: Final = frozenset({"list", "array", "struct", "tuple", "map"})
 
-Marks: TypeAlias = dict[str, list[str]]
+TypeMarkers: TypeAlias = dict[str, list[str]]
 
 
 def quoted(name: str) -> str:
@@ -106,13 +106,13 @@ def mark_of(leaf: Any) -> str:
     return name if name in _KNOWN else ""
 
 
-def marks_of(names: Iterable[str], kinds: Iterable[Any]) -> Marks:
+def marks_of(names: Iterable[str], kinds: Iterable[Any]) -> TypeMarkers:
     """The marks of the columns of a relation."""
     columns = ((name, list(map(mark_of, leaves_of(kind)))) for name, kind in zip(names, kinds, strict=True))
     return {name: marks for name, marks in columns if any(marks)}
 
 
-def marks_in(metadata: Mapping[bytes, bytes] | None) -> Marks:
+def marks_in(metadata: Mapping[bytes, bytes] | None) -> TypeMarkers:
     """The marks in the metadata of a schema. Anybody may have written them, so unknown ones are left out."""
     try:
         stored = cast("dict[str, Any]", json.loads((metadata or {}).get(MARKS, b"{}")))
@@ -121,7 +121,7 @@ def marks_in(metadata: Mapping[bytes, bytes] | None) -> Marks:
         return {}
 
 
-def with_marks(table: Any, marks: Marks) -> Any:
+def with_marks(table: Any, marks: TypeMarkers) -> Any:
     """An Arrow table with these marks in its metadata."""
     if not marks:
         return table

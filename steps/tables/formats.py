@@ -9,16 +9,16 @@ import sys
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.protocol.errors import ComityError, ConfigError
 
-Format: TypeAlias = Literal["parquet", "csv"]
+FileFormat: TypeAlias = Literal["parquet", "csv"]
 
-MEDIA_TYPES: Final[dict[Format, str]] = {
+MEDIA_TYPES: Final[dict[FileFormat, str]] = {
     "parquet": "application/vnd.apache.parquet",
     "csv": "text/csv",
 }
-FORMATS: Final[dict[str, Format]] = {"parquet": "parquet", "csv": "csv"}
+FORMATS: Final[dict[str, FileFormat]] = {"parquet": "parquet", "csv": "csv"}
 
 
 class UnwritableError(ComityError):
@@ -29,7 +29,7 @@ class UnwritableError(ComityError):
         problem: the message without its final advice, for callers that give different advice.
     """
 
-    def __init__(self, cause: TermForm, problem: str = "") -> None:
+    def __init__(self, cause: CodedReason, problem: str = "") -> None:
         super().__init__(cause.message or cause.code)
         self.cause = cause
         self.problem = problem or as_sentence(self)
@@ -47,7 +47,7 @@ class FileFormatError(UnwritableError):
     def __init__(
         self, problem: str, advice: str = "", setting: str = "", retry: CsvSettings | None = None
     ) -> None:
-        super().__init__(TermForm("not_a_table", message=f"{problem} {advice}".rstrip()), problem)
+        super().__init__(CodedReason("not_a_table", message=f"{problem} {advice}".rstrip()), problem)
         self.advice, self.setting, self.retry = advice, setting, retry
 
 
@@ -93,7 +93,7 @@ class UnhashableError(ComityError):
 
 def unwritable(code: str, problem: str, advice: str = "", /, **parameters: int | str) -> UnwritableError:
     """Build an error. Pass `advice` separately if a caller may need to replace it."""
-    return UnwritableError(TermForm(code, parameters, message=f"{problem} {advice}".rstrip()), problem)
+    return UnwritableError(CodedReason(code, parameters, message=f"{problem} {advice}".rstrip()), problem)
 
 
 def as_sentence(message: object) -> str:

@@ -33,7 +33,7 @@ _Label: TypeAlias = _Scalar | list[_Scalar]
 """A JSON value, or the name of a type followed by its arguments."""
 
 
-class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
+class FrameLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     """How the columns of a flat table were arranged in pandas."""
 
     index: list[str] = []
@@ -47,7 +47,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     is_stored: bool = False
     """Whether the table was read from a store. Its record then has the flat names, so policies can classify them."""
 
-    def select(self, names: Collection[str]) -> Layout:
+    def select(self, names: Collection[str]) -> FrameLayout:
         """Return the layout of these columns, with nothing about any other column."""
         present = set(names)
         return msgspec.structs.replace(
@@ -60,7 +60,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
 
-def flatten_frame(frame: Any) -> tuple[Any, Layout | None]:
+def flatten_frame(frame: Any) -> tuple[Any, FrameLayout | None]:
     """Return a frame without index data, and its layout unless it was flat already.
 
     Raises:
@@ -78,7 +78,7 @@ def flatten_frame(frame: Any) -> tuple[Any, Layout | None]:
         flat.insert(level, name, frame.index.get_level_values(level))
     unnamed = [name for name in index if name not in frame.index.names]
     axes = [name if isinstance(name, str) else None for name in frame.columns.names]
-    return flat, Layout(index, unnamed, labels, axes)
+    return flat, FrameLayout(index, unnamed, labels, axes)
 
 
 def _name_index_levels(frame: Any) -> list[str]:
@@ -113,7 +113,7 @@ def index_error(problem: str) -> UnwritableError:
     )
 
 
-def restore_frame(flat: Any, layout: Layout | None) -> Any:
+def restore_frame(flat: Any, layout: FrameLayout | None) -> Any:
     """Give a flat frame its index and labels back, for the columns that it still has."""
     if layout is None or not flat.columns.is_unique:
         return flat
@@ -132,16 +132,16 @@ def restore_frame(flat: Any, layout: Layout | None) -> Any:
     return frame
 
 
-def read_layout(schema: Any) -> Layout | None:
+def read_layout(schema: Any) -> FrameLayout | None:
     """Return the layout of a schema's columns, or None if it is missing or malformed."""
     metadata: dict[bytes, bytes] = schema.metadata or {}
     try:
-        return msgspec.json.decode(metadata[LAYOUT], type=Layout).select(schema.names)
+        return msgspec.json.decode(metadata[LAYOUT], type=FrameLayout).select(schema.names)
     except (KeyError, ValueError, RecursionError, msgspec.DecodeError):
         return None
 
 
-def with_layout(table: Any, layout: Layout | None) -> Any:
+def with_layout(table: Any, layout: FrameLayout | None) -> Any:
     if layout is None:
         return table
     metadata: dict[bytes, bytes] = table.schema.metadata or {}

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from comity.steps.tables.arrow import Table, bare_fields, pa, pc, shows_no_value
-from comity.steps.tables.batches import Batches
+from comity.steps.tables.batches import BatchedTable
 from comity.steps.tables.digest import plain_table
 from comity.steps.tables.pandas_types import kept_metadata
 
@@ -37,7 +37,7 @@ def types_of(table: Table) -> str:
     return base64.b64encode(sink.getvalue().to_pybytes()).decode("ascii")
 
 
-class SeenTypes:
+class ColumnTypeCollector:
     """The types of a large table. The categories of its columns are known when all rows were seen."""
 
     def __init__(self, schema: Any) -> None:
@@ -63,7 +63,7 @@ class TypesChangedError(Exception):
     """Values of a large table do not fit the text that was kept with it."""
 
 
-def typed_batches(schema: Any, tables: Iterator[Table], types: str) -> Batches:
+def typed_batches(schema: Any, tables: Iterator[Table], types: str) -> BatchedTable:
     """As `typed`, for a large table. With a text that is no types, the table keeps the types of the database.
 
     Reading the rows raises `TypesChangedError` if they have other types than the text says.
@@ -78,7 +78,7 @@ def typed_batches(schema: Any, tables: Iterator[Table], types: str) -> Batches:
                 raise TypesChangedError
             yield batch
 
-    return Batches(wanted.schema, rows())
+    return BatchedTable(wanted.schema, rows())
 
 
 @shows_no_value

@@ -27,9 +27,9 @@ from comity.steps.tables.arrow import (
     shows_no_value,
     table_bytes,
 )
-from comity.steps.tables.batches import BATCH_ROWS, Batches, groups, in_batches, next_batch, whole
+from comity.steps.tables.batches import BATCH_ROWS, BatchedTable, groups, in_batches, next_batch, whole
 from comity.steps.tables.open_file import OpenFile
-from comity.steps.tables.parquet_reader import Int96Times, ParquetReader
+from comity.steps.tables.parquet_reader import Int96ScanResult, ParquetReader
 
 GROUP_BYTES: Final = 128 * 1_048_576
 """Size at which a row group ends early. It is in memory while it is written."""
@@ -38,7 +38,7 @@ COPY_BYTES: Final = 32 * 1_048_576
 """The same for a copy that only this process reads."""
 
 
-def write_parquet(table: Batches, file: BinaryIO) -> None:
+def write_parquet(table: BatchedTable, file: BinaryIO) -> None:
     """Write a large table into a file.
 
     Raises:
@@ -59,7 +59,7 @@ def write_parquet(table: Batches, file: BinaryIO) -> None:
         raise format_error(pa.Table.from_batches([], table.schema), "parquet") from None
 
 
-def write_table(table: Table | Batches, file: BinaryIO) -> None:
+def write_table(table: Table | BatchedTable, file: BinaryIO) -> None:
     """Write a table of any size into a Parquet file, as the store of files does. Raises as `write_parquet`."""
     large = in_batches(table)
     if large is None:
@@ -68,7 +68,7 @@ def write_table(table: Table | Batches, file: BinaryIO) -> None:
         write_parquet(large, file)
 
 
-def write_copy(table: Batches, file: BinaryIO) -> None:
+def write_copy(table: BatchedTable, file: BinaryIO) -> None:
     """Write a large table as quickly as possible, for readers of this process. Raises: OSError."""
     with pq.ParquetWriter(file, table.schema, compression="none", use_dictionary=False) as writer:
         for group in groups(table.tables, COPY_ROWS, COPY_BYTES):
@@ -82,7 +82,7 @@ class ParquetTable:
     file: OpenFile | bytes
     chosen: tuple[str, ...] | None = None
     """The columns that the table has, in this order; None for all that are in the file."""
-    times: list[Int96Times] = field(default_factory=list[Int96Times], compare=False, repr=False)
+    times: list[Int96ScanResult] = field(default_factory=list[Int96ScanResult], compare=False, repr=False)
     """The result of the first reader's look at the times. It serves all later readers of the file."""
 
     @property

@@ -25,7 +25,7 @@ _SPARK_SCHEMA: Final = b"org.apache.spark.sql.parquet.row.metadata"
 
 
 @dataclass(frozen=True, slots=True)
-class Int96Times:
+class Int96ScanResult:
     """The columns with a time that nanoseconds cannot hold, and whether microseconds would change any time."""
 
     far: frozenset[str]
@@ -42,7 +42,7 @@ class ParquetReader:
         ArrowException, OSError: the file cannot be read.
     """
 
-    def __init__(self, source: Any, times: Int96Times | None = None) -> None:
+    def __init__(self, source: Any, times: Int96ScanResult | None = None) -> None:
         self._source, self._times = source, times
         self._file = self._opened("ns")
         self.rows = int(self._file.metadata.num_rows)
@@ -72,14 +72,14 @@ class ParquetReader:
         return schema
 
     @property
-    def times(self) -> Int96Times:
+    def times(self) -> Int96ScanResult:
         if self._times is None:
             self._times = self._scanned()
         return self._times
 
-    def _scanned(self) -> Int96Times:
+    def _scanned(self) -> Int96ScanResult:
         if all(column.physical_type != "INT96" for column in self._file.schema):
-            return Int96Times(frozenset(), has_nanoseconds=False)
+            return Int96ScanResult(frozenset(), has_nanoseconds=False)
         fields = zip(self._file.schema_arrow, self._coarse.schema_arrow, strict=True)
         names = [fine.name for fine, coarse in fields if fine.type != coarse.type]
         far, has_nanoseconds = set[str](), False
@@ -94,7 +94,7 @@ class ParquetReader:
                     is_other = pc.not_equal(whole, coarse.cast(pa.int64()))
                     if pc.any(pc.and_(is_other, pc.not_equal(rest, _NEGATIVE_REST))).as_py():
                         far.add(name)
-        return Int96Times(frozenset(far), has_nanoseconds)
+        return Int96ScanResult(frozenset(far), has_nanoseconds)
 
     def _both_readings(
         self, rows: int, columns: Sequence[str] | None, coarse_columns: Sequence[str]

@@ -20,7 +20,7 @@ _CATEGORIES_MAX: Final = 100_000
 """Every reader parses the file's footer, so a column with more categories is stored without a hint."""
 
 
-class _Hint(msgspec.Struct, frozen=True, omit_defaults=True):
+class _TypeHint(msgspec.Struct, frozen=True, omit_defaults=True):
     in_seconds: bool = False
     categories: list[Annotated[list[str | None], msgspec.Meta(max_length=_CATEGORIES_MAX)]] = []
     """One list with the categories in order. Intervals have two: their left and their right ends."""
@@ -86,11 +86,13 @@ def _cast_ends(intervals: Any, subtype: Any) -> Any:
 
 def describe_types(table: Any) -> dict[str, str]:
     """Return the metadata that `restore_types` needs for a table. Most tables need none."""
-    hints = {name: hint for name in table.column_names if (hint := _describe_column(table[name])) != _Hint()}
+    hints = {
+        name: hint for name in table.column_names if (hint := _describe_column(table[name])) != _TypeHint()
+    }
     return {TYPE_HINTS.decode(): msgspec.json.encode(hints).decode()} if hints else {}
 
 
-def _describe_column(column: Any) -> _Hint:
+def _describe_column(column: Any) -> _TypeHint:
     is_dictionary = pa.types.is_dictionary(column.type)
     kind = column.type.value_type if is_dictionary else column.type
     in_seconds = (pa.types.is_timestamp(kind) or pa.types.is_time32(kind)) and kind.unit == "s"
@@ -98,8 +100,8 @@ def _describe_column(column: Any) -> _Hint:
         with contextlib.suppress(pa.ArrowException):
             if len(categories := unify_categories(column).dictionary) <= _CATEGORIES_MAX:
                 lists = [part.cast(pa.string()).to_pylist() for part in split_values(categories)]
-                return _Hint(in_seconds, lists, column.type.ordered, _has_integer_ends(kind))
-    return _Hint(in_seconds)
+                return _TypeHint(in_seconds, lists, column.type.ordered, _has_integer_ends(kind))
+    return _TypeHint(in_seconds)
 
 
 def _can_list(kind: Any) -> bool:
@@ -128,9 +130,9 @@ def restore_types(table: Any) -> Any:
     metadata: dict[bytes, bytes] = table.schema.metadata or {}
     if TYPE_HINTS not in metadata:
         return table
-    hints: dict[str, _Hint] = {}
+    hints: dict[str, _TypeHint] = {}
     with contextlib.suppress(ValueError, RecursionError, msgspec.DecodeError):
-        hints = msgspec.json.decode(metadata.pop(TYPE_HINTS), type=dict[str, _Hint])
+        hints = msgspec.json.decode(metadata.pop(TYPE_HINTS), type=dict[str, _TypeHint])
     for position, field in enumerate(table.schema):
         if field.name in hints and _can_list(field.type):
             with contextlib.suppress(pa.ArrowException, TypeError, ValueError):
@@ -139,7 +141,7 @@ def restore_types(table: Any) -> Any:
     return table.replace_schema_metadata(metadata)
 
 
-def _restore_column(column: Any, hint: _Hint) -> Any:
+def _restore_column(column: Any, hint: _TypeHint) -> Any:
     if hint.in_seconds and pa.types.is_timestamp(column.type):
         column = column.cast(pa.timestamp("s", column.type.tz))
     elif hint.in_seconds and pa.types.is_time32(column.type):

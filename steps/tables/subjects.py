@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from comity.node.data_subjects.subject_index import SUBJECTS_MAX, Subjects, subject_text
+from comity.node.data_subjects.subject_index import SUBJECTS_MAX, SubjectSet, subject_text
 from comity.steps.tables.arrow import Table, shows_no_value
 from comity.steps.tables.formats import unwritable
 
@@ -18,7 +18,7 @@ NOT_INDEXED: Final = "subjects_not_indexed"
 @shows_no_value
 def subjects_in(
     column: str, names: Sequence[str], rows_of: Callable[[Sequence[str]], Iterable[Table]]
-) -> Subjects:
+) -> SubjectSet:
     """The distinct subjects of a table with the columns `names`. Rows without a subject are left out.
 
     Raises:
@@ -45,4 +45,4 @@ def subjects_in(
             )
     if rows and not texts:
         raise unwritable(NOT_INDEXED, f"{prefix} is empty in every row or is withheld by the permit.")
-    return Subjects(column, texts)
+    return SubjectSet(column, texts)

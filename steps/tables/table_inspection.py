@@ -25,7 +25,7 @@ _LOGS: Final = ("_delta_log/", "metadata/")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class SeenTable:
+class InspectedTable:
     """A table.
 
     Attributes:
@@ -93,7 +93,7 @@ def _all_names(several: Iterable[Sequence[str] | None]) -> list[str] | None:
     return list(union)
 
 
-def seen_in(value: Any) -> SeenTable | None:
+def seen_in(value: Any) -> InspectedTable | None:
     """The table in a value that a store has loaded; None if it has none. A path leads to its files."""
     if isinstance(value, os.PathLike):
         return seen_at(Path(cast("os.PathLike[str]", value)))
@@ -126,8 +126,8 @@ def seen_in(value: Any) -> SeenTable | None:
         return [value.schema if is_dataset else pa.table(value.head(0).collect()).schema]
 
     if is_batch_frame(value):
-        return SeenTable(names, cache(value.count), parts, value)
-    return SeenTable(names, rows, parts, schemas=schemas if is_dataset or is_query(value) else None)
+        return InspectedTable(names, cache(value.count), parts, value)
+    return InspectedTable(names, rows, parts, schemas=schemas if is_dataset or is_query(value) else None)
 
 
 def with_count(value: Any) -> tuple[Any, Callable[[], int] | None]:
@@ -155,7 +155,7 @@ def array_of(column: Any) -> Any:
         return pa.array(column.astype(str), pa.string(), mask=column.isna().to_numpy())
 
 
-def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
+def seen_at(path: AnyPath, *, csv: bool = True) -> InspectedTable | None:
     """The table in a file, or in all files of a folder; None unless each file is Parquet or, with `csv`, CSV."""
     files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
     rows, schemas = 0, list[Any]()
@@ -190,7 +190,7 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
                 yield table
 
         names = _all_names([*columns, *keys] for _, columns, keys in files)
-        return SeenTable(names or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
+        return InspectedTable(names or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
     return None
 
 

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from comity.node.client.audit_mode_file import read_observed
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from dagster_runs import NO_COMPUTE_LOGS
 from example_project import definitions
@@ -56,7 +56,7 @@ async def test_from_the_first_day_to_enforcement(place: Path, monkeypatch: pytes
     (place / "definitions.py").write_text(definitions())
     comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
     async with street() as here:
-        await here.start(Home(place / "node"))
+        await here.start(NodeDirectory(place / "node"))
         typed = functools.partial(trio.to_thread.run_sync, type_here)
         steps = list(steps_of(PAGE.read_text()))
         assert len(steps) == 8

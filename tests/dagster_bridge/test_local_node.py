@@ -22,7 +22,7 @@ from comity import step
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
 from comity.dagster_bridge.projects.table_discovery import tables_of
 from comity.node.client.local_node import LocalNode, is_development, local_node_for
-from comity.node.coalition.initial_policy import MadeTable, proposed_files, write_missing
+from comity.node.coalition.initial_policy import ProjectAsset, proposed_files, write_missing
 from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import end_processes, start_process
 from comity.node.launching.dagster_webserver import Launch
@@ -380,7 +380,7 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
 
     seen: list[tuple[list[str], list[str]]] = []
     definitions = dg.Definitions([people, cleaned, partner_export, received])
-    tables = msgspec.json.decode(msgspec.json.encode(tables_of(definitions)), type=list[MadeTable])
+    tables = msgspec.json.decode(msgspec.json.encode(tables_of(definitions)), type=list[ProjectAsset])
     write_missing(project / "comity", proposed_files(tables, ())[0])
     job = govern(definitions, code_root=project).resolve_implicit_global_asset_job_def()
     for header, kept in (

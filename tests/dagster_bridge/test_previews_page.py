@@ -13,7 +13,7 @@ import dagster as dg
 import pytest
 import trio
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.exchange.bundle import decode_bundle
 from command_line import comity
 from dagster_runs import NO_COMPUTE_LOGS
@@ -69,7 +69,7 @@ async def test_from_the_credential_of_a_pull_request_to_its_end(
     (rule,) = re.findall(r"^```cedar\n(.*?)^```", required, re.MULTILINE | re.DOTALL)
     publish_rule(type_here, place, rule)
     async with street() as here:
-        house = await here.start(Home(place / "node"))
+        house = await here.start(NodeDirectory(place / "node"))
         typed = functools.partial(trio.to_thread.run_sync, type_here)
         steps = [*steps_of(required), *steps_of(preview)]
         assert len(steps) == 7

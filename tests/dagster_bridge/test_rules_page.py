@@ -13,10 +13,10 @@ import pytest
 from comity.attestation.policy.engine import CodeFacts, ColumnFacts, ContextFacts, PolicyRequest, evaluate
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules, schema_text
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
-from comity.protocol.bodies.outcome import Mode, Outcome, indices_of
+from comity.protocol.bodies.outcome import Outcome, OutcomeKind, indices_of
 from comity.protocol.serialization.identifiers import pattern_matches
 from comity.steps.enforcement.restriction import restricted
 
@@ -114,9 +114,9 @@ def table_after(
     header, *values = rows
     frame = pd.DataFrame([list(map(plain, row)) for row in values], columns=header)
     said = judged(rules, names, path, header, facts)
-    assert said.mode in (Mode.EXECUTE, Mode.RESTRICT)
+    assert said.mode in (OutcomeKind.EXECUTE, OutcomeKind.RESTRICT)
     allowed = [header[index] for index in sorted(indices_of(said.extent.columns))]
-    obliged = [TermForm(each.code, dict(each.parameters)) for each in said.obligations]
+    obliged = [CodedReason(each.code, dict(each.parameters)) for each in said.obligations]
     permitted = PermittedOutput(path, "", "restrict", allowed, allowed == header, obliged)
     left: Any = restricted(frame, permitted).table.to_pandas()
     return [list(left.columns), *([str(cell) for cell in row] for row in left.itertuples(index=False))]
@@ -153,9 +153,11 @@ def shown_cases(rule: str, names: PolicyNames, lines: list[str]) -> list[str]:
 
 
 def in_words(outcome: Outcome) -> str:
-    if outcome.mode is Mode.DEFER:
+    if outcome.mode is OutcomeKind.DEFER:
         return " and ".join(f"waits for {NEEDS.get(each.code, each.code)}" for each in outcome.needs)
-    return {Mode.EXECUTE: "runs", Mode.RESTRICT: "runs in part", Mode.REFUSE: "refused"}[outcome.mode]
+    return {OutcomeKind.EXECUTE: "runs", OutcomeKind.RESTRICT: "runs in part", OutcomeKind.REFUSE: "refused"}[
+        outcome.mode
+    ]
 
 
 def shown(rule: str, names: PolicyNames, example: str) -> list[str]:

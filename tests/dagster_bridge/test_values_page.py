@@ -15,8 +15,8 @@ import pytest
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
-from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.permit_values import ListedValues, PermitValues
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.node.coalition.governance_files import read_policy
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.decision_inputs.extracts import EXTRACTS
@@ -43,7 +43,7 @@ IN_WORDS = [
 """Forms that the page describes without a table."""
 KEY = bytes(range(32))
 VALUES = PermitValues(
-    {"own": KEY}, {"withdrawals": ListedValues(KEY, hmac.digest(KEY, b"4712", "sha256")[:16])}
+    {"own": KEY}, {"withdrawals": FilterListValues(KEY, hmac.digest(KEY, b"4712", "sha256")[:16])}
 )
 CLASSES = {"refused": "opt_out", "id": "identifier", "a|b": "identifier", "inst": "quasi_identifier"}
 
@@ -64,7 +64,7 @@ def permit(obliges: str, columns: list[str], *, names_columns: bool = True) -> P
         names_columns=names_columns,
     )
     terms = [
-        TermForm(each.code, dict(each.parameters))
+        CodedReason(each.code, dict(each.parameters))
         for each in evaluate(compile_rules(rules(obliges)), request).obligations
     ]
     return PermittedOutput("t", "", "restrict", columns, all_columns=True, obligations=terms, values=VALUES)
@@ -207,7 +207,7 @@ def test_a_list_of_real_values_is_refused_for_a_column_of_pseudonyms() -> None:
 
 def test_a_list_of_pseudonyms_is_refused_for_a_column_of_real_values() -> None:
     (hidden,) = changed("pseudonym(columns=x)", x=[4712])["x"]
-    listed = ListedValues(KEY, hmac.digest(KEY, hidden.encode(), "sha256")[:16], has_pseudonyms=True)
+    listed = FilterListValues(KEY, hmac.digest(KEY, hidden.encode(), "sha256")[:16], has_pseudonyms=True)
     permitted = permit("without_listed(column=x, list=withdrawals)", ["x"])
     permitted = replace(permitted, values=PermitValues(lists={"withdrawals": listed}))
     for column in ([hidden, None], [None]):

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from comity.node.dev.lifeline import END_S, lifeline_command, signal_group
-from comity.node.dev.processes import Child, ProcessEndedError
+from comity.node.dev.processes import ChildProcess, ChildProcessFailedError
 from demo_main.accounts import Account, choose_accounts, may_read
 from demo_main.processes import DemoError, Supervisor
 from demo_main.runs import WITH_FITS, WITHOUT_THREADS
@@ -33,7 +33,7 @@ def supervisor(monkeypatch: pytest.MonkeyPatch) -> Iterator[Supervisor]:
     supervisor.end_all()
 
 
-def start(supervisor: Supervisor, folder: Path, script: str) -> Child:
+def start(supervisor: Supervisor, folder: Path, script: str) -> ChildProcess:
     argv = ["/bin/sh", "-c", script]
     return supervisor.start("a shell", argv, Account(), ENV, folder, folder / "log", speaks=True)
 
@@ -133,14 +133,14 @@ def test_a_process_that_ends_early_is_named_with_its_log(supervisor: Supervisor,
     running = start(supervisor, tmp_path, "echo one; echo no such thing >&2; exit 3")
     assert running.line(10) == b"one"
     with pytest.raises(
-        ProcessEndedError, match=r"a shell exited unexpectedly\. Last lines of .*/log:\n  no such thing"
+        ChildProcessFailedError, match=r"a shell exited unexpectedly\. Last lines of .*/log:\n  no such thing"
     ):
         running.line(10)
 
 
 def test_silence_has_a_deadline(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, "exec sleep 600")
-    with pytest.raises(ProcessEndedError, match="produced no output within"):
+    with pytest.raises(ChildProcessFailedError, match="produced no output within"):
         running.line(0.05)
 
 

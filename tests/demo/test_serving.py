@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from api_calls import equip, step, submit
-from comity.node.client import ContextForm
+from comity.node.client import StepMeasurement
 from demo_main.accounts import Account
 from demo_main.commands import Commands
 from demo_main.founding import PURPOSE, issue
@@ -29,7 +29,7 @@ from houses import found, inhabited, short_folder
 from world import NORTH, SOUTH
 
 DIGEST = "00" * 32
-MEASURED = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
+MEASURED = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 
 
 @dataclass

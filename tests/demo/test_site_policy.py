@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from comity.attestation.policy.nesting_guard import on_deep_stack
-from comity.attestation.state_machines.requester import AskAgain
+from comity.attestation.state_machines.requester import RevoteRequested
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.bodies.outcome import indices_of
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.envelope import SignedRecord
@@ -50,8 +50,8 @@ def ask(
     down, offered = more.pop("down", ()), more.pop("offered", ())
     columns = columns_of(world, "*/released") if asset == "released" else ()
     crossings = more.pop("crossings", (crossing(member.name, **PATIENTS),) if asset == "released" else ())
-    name, items = f"{member.name}/{asset}", (Item(generation=1),)
-    group = ItemClass(
+    name, items = f"{member.name}/{asset}", (OutputPartition(generation=1),)
+    group = PartitionGroup(
         asset=name,
         items=items,
         columns=columns,
@@ -109,7 +109,7 @@ def approved(world: World, intent: SignedRecord, who: str) -> Any:
     """Where an intent of the institute stands after somebody of Clinic South has approved it."""
     world.tell(world[SOUTH].approve(who, intent))
     requester, now = world[INSTITUTE].requester, START + 2
-    world.carry(requester, requester.handle(now, AskAgain(intent.id)), now, frozenset())
+    world.carry(requester, requester.handle(now, RevoteRequested(intent.id)), now, frozenset())
     return requester.tracked(intent.id)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry.metrics import Metrics
 from houses import found, inhabited, short_folder
 from machine_tools import ROOT, said_by, tool
@@ -107,7 +107,7 @@ def test_rules_name_series_of_this_version_alone() -> None:
 @pytest.mark.slow
 async def test_a_node_serves_every_series_that_a_rule_names(place: Path) -> None:
     async with inhabited(found(place, (NORTH, SOUTH))) as houses:
-        home: Home = houses[NORTH].home
+        home: NodeDirectory = houses[NORTH].home
         wait, last_read = Wait(30), ("comity_member_read_timestamp_seconds", (("member", SOUTH),))
         while (said := await scraped(home)).get(last_read, 0) <= 0:
             await wait.let_run()

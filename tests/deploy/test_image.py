@@ -26,7 +26,7 @@ import yaml
 from packaging.utils import canonicalize_name
 
 from comity.node.node_dir.config import CONFIG_BYTES_MAX, config_in
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.toml_document import parse_toml
 from command_line import problem_of
 from houses import environment, found, short_folder
@@ -199,7 +199,7 @@ def test_what_it_runs_needs_neither_root_nor_a_second_place_to_write_and_becomes
             if process.poll() is None:
                 process.kill()
     assert healthy() == 1
-    assert Home(home.path).path.stat().st_uid == NOBODY
+    assert NodeDirectory(home.path).path.stat().st_uid == NOBODY
 
 
 def _status_of(process: int, name: str) -> set[str]:

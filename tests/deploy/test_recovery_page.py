@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from houses import found, short_folder
 from machine_tools import ROOT
@@ -34,7 +34,7 @@ def test_the_page_is_reached_from_the_page_on_operating() -> None:
 
 def test_a_node_is_backed_up_and_restored_as_the_page_says() -> None:
     with short_folder() as place:
-        old, new = found(place, (NORTH,))[NORTH], Home(place / "new")
+        old, new = found(place, (NORTH,))[NORTH], NodeDirectory(place / "new")
         words = {"/backups/comity.backup": place / "backup", "DIR": new.path, "FILE": old.key("organization")}
 
         def run(line: str, *more: object) -> str:

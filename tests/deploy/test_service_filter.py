@@ -14,7 +14,7 @@ import pytest
 import unit_filter
 from agents import PATIENTS, agent, configure, put
 from comity.node.maintenance.service_unit import write_service_unit
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from houses import environment, short_folder
 from machine_tools import ROOT, said_by, tool
@@ -38,7 +38,7 @@ def filtered(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 
 def test_the_unit_of_a_home_has_the_same_filter(tmp_path: Path) -> None:
-    written = write_service_unit(Home(tmp_path)).read_text()
+    written = write_service_unit(NodeDirectory(tmp_path)).read_text()
     assert unit_filter.settings_in(written) == unit_filter.settings_in(UNIT.read_text())
 
 

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry.metrics_catalog import METRICS, PROCESS_METRICS
 from houses import found, short_folder
 from machine_tools import ROOT, cannot, tool
@@ -91,7 +91,7 @@ class Machine:
 
     def metrics(self) -> set[str]:
         """The series that the node serves, as their catalogue names them."""
-        home = Home(Path(f"/proc/{self.first}/root{HOME}"))
+        home = NodeDirectory(Path(f"/proc/{self.first}/root{HOME}"))
         token = home.token("reader").read_text().strip()
         lines = ["GET /metrics HTTP/1.1", "Host: node", "Connection: close", f"Authorization: Bearer {token}"]
         status, text = http_get(str(home.socket), "\r\n".join([*lines, "", ""]))

@@ -19,11 +19,11 @@ from trio.testing import MockClock
 
 from comity.node.cli.operating.node_detach_and_stop import logout_warnings
 from comity.node.clock import SystemClock
-from comity.node.maintenance.doctor_findings import Examination
+from comity.node.maintenance.doctor_findings import DoctorContext
 from comity.node.maintenance.doctor_machine import check_service_unit
 from comity.node.maintenance.service_unit import write_service_unit
-from comity.node.node_dir.node_directory import Home
-from comity.node.telemetry.systemd import Readiness
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.telemetry.systemd import SystemdNotifier
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess
 from command_line import comity
@@ -89,7 +89,7 @@ def test_systemd_takes_the_unit(place: Path) -> None:
 
 def test_systemd_takes_the_unit_of_a_home(place: Path) -> None:
     """`comity init` writes it. Characters of a path are none of a unit."""
-    home = Home(place / 'of $HOME, "100 %h"')
+    home = NodeDirectory(place / 'of $HOME, "100 %h"')
     home.path.mkdir()
     root = root_with_the_unit(place)
     unit = root / "etc/systemd/system" / UNIT.name
@@ -107,12 +107,12 @@ def test_init_and_doctor_advise_a_copy_that_the_node_cannot_edit(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(place)
-    home, root = Home(place / "a node"), root_with_the_unit(place)
+    home, root = NodeDirectory(place / "a node"), root_with_the_unit(place)
     printed = comity("init", "clinic.example", "--closed", "--home", home.path).output
     copy, enable = re.findall(r"sudo (.*)", printed)
     assert enable == "systemctl enable --now comity-node"
     units = root / "etc/systemd/system"
-    examined = Examination(home, SystemClock(), {})
+    examined = DoctorContext(home, SystemClock(), {})
     *install, target = shlex.split(copy)
     subprocess.run([*install, f"{root}{target}"], check=True)
     assert list(check_service_unit(examined, units)) == []
@@ -220,14 +220,14 @@ def test_an_abstract_name_is_told_too() -> None:
         heard.bind("")  # The system gives it an abstract name.
         heard.settimeout(10)
         name = heard.getsockname()[1:].decode()
-        Readiness.of_environment({"NOTIFY_SOCKET": f"@{name}"}).ready("well")
+        SystemdNotifier.of_environment({"NOTIFY_SOCKET": f"@{name}"}).ready("well")
         assert said(heard) == "READY=1\nSTATUS=well"
 
 
 async def test_signs_of_life_come_twice_in_the_managers_patience(
     ear: socket.socket, place: Path, autojump_clock: MockClock
 ) -> None:
-    readiness = Readiness.of_environment(
+    readiness = SystemdNotifier.of_environment(
         {"NOTIFY_SOCKET": str(place / "notify"), "WATCHDOG_USEC": "60000000"}
     )
     with trio.move_on_after(95):
@@ -239,7 +239,7 @@ async def test_signs_of_life_come_twice_in_the_managers_patience(
 
 
 async def test_without_a_manager_nobody_is_told() -> None:
-    readiness = Readiness.of_environment({"WATCHDOG_USEC": "60000000"})
+    readiness = SystemdNotifier.of_environment({"WATCHDOG_USEC": "60000000"})
     readiness.ready("well")
     readiness.stopping()
     with trio.fail_after(1):
@@ -248,10 +248,10 @@ async def test_without_a_manager_nobody_is_told() -> None:
 
 @pytest.mark.slow
 def test_a_manager_that_is_gone_or_does_not_read_stops_nothing(place: Path) -> None:
-    Readiness.of_environment({"NOTIFY_SOCKET": str(place / "gone")}).ready("well")
+    SystemdNotifier.of_environment({"NOTIFY_SOCKET": str(place / "gone")}).ready("well")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as deaf:
         deaf.bind(str(place / "deaf"))
-        readiness = Readiness.of_environment({"NOTIFY_SOCKET": str(place / "deaf")})
+        readiness = SystemdNotifier.of_environment({"NOTIFY_SOCKET": str(place / "deaf")})
         for _ in range(2_000):
             readiness.stopping()
 
@@ -270,4 +270,4 @@ def test_a_manager_that_is_gone_or_does_not_read_stops_nothing(place: Path) -> N
 )
 def test_variables_of_no_manager_are_refused(variables: dict[str, str]) -> None:
     with pytest.raises(ConfigError):
-        Readiness.of_environment(variables)
+        SystemdNotifier.of_environment(variables)

@@ -14,7 +14,7 @@ from comity.gossip.handshake_rates import (
     HANDSHAKES_PER_S,
     SOURCES_MAX,
     TRIES_MAX,
-    HandshakeGate,
+    HandshakeRateLimiter,
 )
 from comity.gossip.invitees import guest_key
 from comity.gossip.libp2p_host import ACCEPT_PAUSE_S, ACCEPTS_MAX, HANDSHAKE_BYTES_MAX, READ_COST_BYTES
@@ -30,7 +30,7 @@ async def echo(*words: Any) -> bytes:
 
 def test_a_flood_from_many_addresses_uses_up_only_its_own_rate() -> None:
     now = 0.0
-    gate = HandshakeGate(lambda: now)
+    gate = HandshakeRateLimiter(lambda: now)
     gate.note_member("127.0.0.1")
     admitted = 0
     for now in range(10):  # noqa: B007  the gate reads it
@@ -42,7 +42,7 @@ def test_a_flood_from_many_addresses_uses_up_only_its_own_rate() -> None:
 
 
 def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_is_one() -> None:
-    gate = HandshakeGate(lambda: 0.0)
+    gate = HandshakeRateLimiter(lambda: 0.0)
     assert sum(gate.admits(f"2001:db8::{n:x}") for n in range(100)) == TRIES_MAX + HANDSHAKES_BURST
     for number in range(SOURCES_MAX + 1):
         gate.admits(f"2001:db8:{number:x}::1")

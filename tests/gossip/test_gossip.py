@@ -9,7 +9,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.gossip.gossip import BURST, HEARD_MAX, Listener, RateLimit, interval_s, pace_taken
+from comity.gossip.gossip import BURST, HEARD_MAX, GossipInbox, RateLimiter, interval_s, pace_taken
 from comity.gossip.transport import Peer
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
@@ -81,7 +81,7 @@ async def test_an_earlier_listener_finds_its_channel_at_its_end(gossiping: Road)
 
 
 def test_who_does_not_listen_loses_the_newest() -> None:
-    listener = Listener()
+    listener = GossipInbox()
     listener.tell("a", b"before anybody listens")
     channel = listener.heard()
     for number in range(HEARD_MAX + 3):
@@ -98,7 +98,7 @@ def test_who_does_not_listen_loses_the_newest() -> None:
 @given(st.lists(st.floats(0, 5), max_size=200), st.integers(1, 20))
 def test_no_author_exceeds_its_allowance(pauses: list[float], nodes: int) -> None:
     now = [0.0]
-    allowance = RateLimit(lambda: now[0])
+    allowance = RateLimiter(lambda: now[0])
     taken = 0
     for pause in pauses:
         now[0] += pause
@@ -107,7 +107,7 @@ def test_no_author_exceeds_its_allowance(pauses: list[float], nodes: int) -> Non
 
 
 def test_one_authors_flood_costs_no_other_its_word() -> None:
-    allowance = RateLimit(lambda: 0.0)
+    allowance = RateLimiter(lambda: 0.0)
     assert [allowance.take("loud", 1.0) for _ in range(BURST + 5)] == [True] * BURST + [False] * 5
     assert allowance.take("quiet", 1.0)
 

@@ -28,7 +28,7 @@ from libp2p.tools.anyio_service import background_trio_service
 from multiaddr import Multiaddr
 
 from comity.gossip.libp2p_gossip import OneTopicRouter
-from comity.gossip.libp2p_host import ClosedPeerStore
+from comity.gossip.libp2p_host import StaticPeerStore
 from roads import seed_of
 
 pytestmark = pytest.mark.trio
@@ -200,7 +200,7 @@ async def test_addresses_that_a_peer_claims_are_kept_to_be_dialled() -> None:
     peer_id = ID.from_pubkey(keys.public_key)
     claimed = Multiaddr("/ip4/192.0.2.7/tcp/22")
     envelope = seal_record(PeerRecord(peer_id, [claimed]), keys.private_key)
-    default, ours = PeerStore(), ClosedPeerStore()
+    default, ours = PeerStore(), StaticPeerStore()
     assert default.consume_peer_record(envelope, 7_200)
     assert default.addrs(peer_id) == [claimed], mended("claimed addresses (ClosedPeerStore)")
     assert ours.consume_peer_record(envelope, 7_200)

@@ -10,10 +10,10 @@ import trio
 import trio.testing
 
 from comity.gossip import libp2p_invitees
-from comity.gossip.invitees import Ask, VisitError, guest_key
+from comity.gossip.invitees import InviteeRequestError, InviteeRequestSender, guest_key
 from comity.gossip.libp2p_host import HANDSHAKE_BYTES_MAX, READ_COST_BYTES, new_host, peer_id_of, running
 from comity.gossip.libp2p_invitees import GUEST_CONNECTIONS_MAX, GUESTS_PER_PEER_MAX, visit
-from comity.gossip.transport import Fault
+from comity.gossip.transport import ConnectionFault
 from comity.protocol.errors import TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
 from ears import echo
@@ -44,19 +44,21 @@ class Invitation:
 
         return await self.nursery.start(receive)
 
-    def visit(self, seed: bytes = SEED, host: str = "north") -> AbstractAsyncContextManager[Ask]:
+    def visit(
+        self, seed: bytes = SEED, host: str = "north"
+    ) -> AbstractAsyncContextManager[InviteeRequestSender]:
         if self.is_relayed:
             return visit(seed, key_of(host), self.south.peer.addresses, self.south.key)
         return visit(seed, key_of(host), self.north.peer.addresses)
 
-    async def fault(self, seed: bytes = SEED, host: str = "north") -> Fault | None:
+    async def fault(self, seed: bytes = SEED, host: str = "north") -> ConnectionFault | None:
         try:
             async with self.visit(seed, host):
                 return None
-        except VisitError as exc:
+        except InviteeRequestError as exc:
             return exc.fault
 
-    async def until(self, fault: Fault | None) -> None:
+    async def until(self, fault: ConnectionFault | None) -> None:
         with trio.fail_after(4 * DEADLINE_S):
             while await self.fault() is not fault:
                 await trio.testing.wait_all_tasks_blocked(0.1)
@@ -82,21 +84,21 @@ async def test_a_guest_is_answered_until_the_invitation_ends(
     large = bytes(range(256)) * 5_000
     async with invitation.visit() as ask:
         assert await ask(large, timeout_s=DEADLINE_S) == large[::-1]
-        with pytest.raises(VisitError, match="without responding"):
+        with pytest.raises(InviteeRequestError, match="without responding"):
             await ask(b"fail", timeout_s=DEADLINE_S)
         assert await ask(b"", timeout_s=DEADLINE_S) == b""
         invitation.scope.cancel()
-        await invitation.until(Fault.TURNED_AWAY)
-        with pytest.raises(VisitError) as ended:
+        await invitation.until(ConnectionFault.TURNED_AWAY)
+        with pytest.raises(InviteeRequestError) as ended:
             await ask(b"ab", timeout_s=DEADLINE_S)
-    assert ended.value.fault is Fault.TURNED_AWAY
+    assert ended.value.fault is ConnectionFault.TURNED_AWAY
 
 
 async def test_a_wrong_secret_a_wrong_key_and_a_stopped_node_are_told_apart(invitation: Invitation) -> None:
-    assert await invitation.fault(seed_of("stranger")) is Fault.TURNED_AWAY
-    assert await invitation.fault(host="west") is Fault.OTHER_KEY
+    assert await invitation.fault(seed_of("stranger")) is ConnectionFault.TURNED_AWAY
+    assert await invitation.fault(host="west") is ConnectionFault.OTHER_KEY
     await (invitation.south if invitation.is_relayed else invitation.north).stop()
-    assert await invitation.fault() is Fault.UNREACHABLE
+    assert await invitation.fault() is ConnectionFault.UNREACHABLE
 
 
 @only_direct
@@ -116,7 +118,9 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
     invitation: Invitation,
 ) -> None:
     guests = [
-        libp2p_invitees._Visit(SEED, [key_of("north")], invitation.north.peer.addresses, trio.open_tcp_stream)
+        libp2p_invitees._InviteeClient(
+            SEED, [key_of("north")], invitation.north.peer.addresses, trio.open_tcp_stream
+        )
         for _ in range(GUEST_CONNECTIONS_MAX + 1)
     ]
     oldest, *_, newest = [await guest.open() for guest in guests]
@@ -142,7 +146,7 @@ async def test_a_relay_admits_few_guests_of_a_member_and_only_while_it_is_connec
     monkeypatch.setattr(libp2p_invitees, "ADMIT_AGAIN_S", 0.1)
     north, south = invitation.north, invitation.south
     south.transport.set_peers([])
-    await invitation.until(Fault.TURNED_AWAY)
+    await invitation.until(ConnectionFault.TURNED_AWAY)
     south.transport.set_peers([north.peer])
     await invitation.until(None)
     further = [await invitation.expect(seed_of(f"guest {n}")) for n in range(GUESTS_PER_PEER_MAX)]
@@ -155,7 +159,7 @@ async def test_a_handshake_without_an_end_is_cut_behind_a_relay(
 ) -> None:
     monkeypatch.setattr(libp2p_invitees, "GUEST_TURNS_PER_S", 10_000)
     south, answers = invitation.south, b""
-    guest = libp2p_invitees._Visit(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
+    guest = libp2p_invitees._InviteeClient(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
     pipe = await guest.open()
     await pipe.write(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 1_000)
     with suppress(TransportError):

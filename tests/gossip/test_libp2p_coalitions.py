@@ -12,7 +12,7 @@ from comity.gossip.gossip import topic_of
 from comity.gossip.libp2p_gossip import PROTOCOLS, GossipSettings
 from comity.gossip.libp2p_host import peer_id_of
 from comity.gossip.libp2p_transport import Libp2pTransport
-from comity.gossip.transport import Handler, Peer, RequestError
+from comity.gossip.transport import Peer, RequestError, RequestHandler
 from comity.protocol.errors import TransportError
 from ears import Ear, until_heard
 from roads import DEADLINE_S, key_of, name_of, seed_of
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.trio
 FIRST, SECOND, UNKNOWN = (bytes([number]) * 32 for number in (1, 2, 3))
 
 
-def answering(words: bytes) -> Handler:
+def answering(words: bytes) -> RequestHandler:
     async def handle(_peer: str, _payload: bytes) -> bytes:
         return words
 

@@ -58,7 +58,7 @@ from comity.gossip.libp2p_host import (
 )
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.streams import RequestStream
-from comity.gossip.transport import Bounds, Peer
+from comity.gossip.transport import ConnectionLimits, Peer
 from ears import echo
 from roads import DEADLINE_S, Road, key_of, name_of, seed_of
 
@@ -466,7 +466,9 @@ async def test_concurrent_writes_to_one_stream_interleave() -> None:
     assert tape.runs() > 2, mended("the writes that interleave")
 
     tape, stream = taped()
-    asking = RequestStream(name_of("south"), MuxedByteStream(NetStream(stream, None, None)), Bounds())
+    asking = RequestStream(
+        name_of("south"), MuxedByteStream(NetStream(stream, None, None)), ConnectionLimits()
+    )
     with trio.move_on_after(DEADLINE_S):
         async with trio.open_nursery() as writing:
             writing.start_soon(asking.run)

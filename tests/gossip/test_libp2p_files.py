@@ -15,7 +15,13 @@ from comity.gossip import libp2p_files, libp2p_transport
 from comity.gossip.libp2p_files import FILES, WINDOW_BYTES_MIN
 from comity.gossip.libp2p_host import peer_id_of
 from comity.gossip.libp2p_transport import Libp2pTransport
-from comity.gossip.transport import FILE_REQUESTS_MAX, Handler, Peer, Reason, RequestError
+from comity.gossip.transport import (
+    FILE_REQUESTS_MAX,
+    Peer,
+    RequestError,
+    RequestFailureReason,
+    RequestHandler,
+)
 from ears import echo
 from roads import DEADLINE_S, Road, Site, drain, name_of, seed_of
 from waiting import Wait
@@ -40,7 +46,7 @@ async def fetch(asker: Site, other: Site, payload: bytes = b"", timeout_s: float
     return await asker.transport.request_files(other.name, payload, timeout_s=timeout_s)
 
 
-async def fails(reason: Reason, request: Awaitable[bytes]) -> RequestError:
+async def fails(reason: RequestFailureReason, request: Awaitable[bytes]) -> RequestError:
     with pytest.raises(RequestError) as caught:
         await request
     assert caught.value.reason is reason
@@ -96,7 +102,7 @@ class Link:
         self.rate = rate
         self.queued = self.most_queued = self.passed = 0
 
-    async def between(self, nursery: trio.Nursery, handler: Handler) -> tuple[Site, Site]:
+    async def between(self, nursery: trio.Nursery, handler: RequestHandler) -> tuple[Site, Site]:
         async def connect(host: str, port: int) -> trio.SocketStream:
             listener = (await trio.open_tcp_listeners(0, host="127.0.0.1"))[0]
             async with listener:
@@ -137,11 +143,13 @@ class Link:
 @pytest.mark.quick
 async def test_files_have_a_handler_of_their_own(road: Road) -> None:
     north, south = await road.pair(echo, echo)
-    await fails(Reason.FAILED, fetch(north, south))
+    await fails(RequestFailureReason.FAILED, fetch(north, south))
     south.transport.serve_files(part)
     assert await fetch(north, south, b"first") == b"first" + PART
     assert await north.ask(south, b"vote") == b"vote"
-    await fails(Reason.NOT_A_MEMBER, north.transport.request_files(name_of("other"), b"", timeout_s=1))
+    await fails(
+        RequestFailureReason.NOT_A_MEMBER, north.transport.request_files(name_of("other"), b"", timeout_s=1)
+    )
 
 
 async def test_further_requests_wait_and_delay_no_vote(road: Road) -> None:
@@ -178,7 +186,7 @@ async def test_timeouts_end_the_stream_and_keep_the_connection(noise: Road) -> N
     south.transport.serve_files(Held())
     events = north.transport.subscribe()
     for _ in range(FILE_REQUESTS_MAX):
-        await fails(Reason.TIMEOUT, fetch(north, south, timeout_s=SHORT_S))
+        await fails(RequestFailureReason.TIMEOUT, fetch(north, south, timeout_s=SHORT_S))
     south.transport.serve_files(part)
     assert await fetch(north, south) == PART
     assert [event.up for event in drain(events)] == [True]
@@ -191,7 +199,7 @@ async def test_a_slow_link_works_in_both_directions_and_a_cut_link_times_out(nur
     assert await fetch(north, south, PART, 1.5 * SHORT_S) == PART
     link.rate = 1e-3
     with trio.fail_after(DEADLINE_S):
-        await fails(Reason.TIMEOUT, fetch(north, south, timeout_s=SHORT_S))
+        await fails(RequestFailureReason.TIMEOUT, fetch(north, south, timeout_s=SHORT_S))
 
 
 async def test_little_data_waits_in_front_of_votes_on_a_slow_link(nursery: trio.Nursery) -> None:
@@ -216,7 +224,7 @@ async def test_streams_that_end_in_the_middle_of_an_answer_keep_the_connection(
     for _ in range(25):
         async with trio.open_nursery() as transfer:
             await fetch(north, south)
-            transfer.start_soon(fails, Reason.CLOSED, _fetch_for_ever(north, south))
+            transfer.start_soon(fails, RequestFailureReason.CLOSED, _fetch_for_ever(north, south))
             for _ in range(rng.randrange(200)):
                 await trio.lowlevel.checkpoint()
             south.transport._contacts[north.name].sending_files[is_relayed].cancel()
@@ -233,24 +241,24 @@ async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(nois
     north, south = await noise.pair(echo, echo)
     south.transport.serve_files(held := Held())
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(fails, Reason.CLOSED, fetch(north, south))
+        nursery.start_soon(fails, RequestFailureReason.CLOSED, fetch(north, south))
         await until(lambda: held.arrived)
         await south.stop()
     await north.sees(south, up=False)
-    await fails(Reason.UNREACHABLE, fetch(north, south))
+    await fails(RequestFailureReason.UNREACHABLE, fetch(north, south))
     south = await noise.start("south", echo, again=south)
     south.transport.serve_files(part)
     south.transport.set_peers([north.peer])
     await north.sees(south)
     assert await fetch(north, south) == PART
     await north.stop()
-    await fails(Reason.CLOSED, fetch(north, south))
+    await fails(RequestFailureReason.CLOSED, fetch(north, south))
 
 
 async def test_an_earlier_release_is_unsupported(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
     south.transport._host.remove_stream_handler(FILES)
-    await fails(Reason.UNSUPPORTED, fetch(north, south))
+    await fails(RequestFailureReason.UNSUPPORTED, fetch(north, south))
     assert await north.ask(south, b"vote") == b"vote"
 
 
@@ -280,7 +288,7 @@ async def test_the_asker_sends_nothing_through_a_relay_that_has_not_agreed(
 ) -> None:
     north, south, hub = await behind_hub(nursery, agrees=False)
     monkeypatch.setattr(libp2p_files, "open_stream", None)
-    assert (await fails(Reason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
+    assert (await fails(RequestFailureReason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
     assert north.transport.unwilling_relays() == {south.name: hub.name}
     assert await north.ask(south, b"vote") == b"vote"
 
@@ -291,7 +299,7 @@ async def test_the_peer_answers_nothing_through_a_relay_that_has_not_agreed(nurs
     consents = north.transport._shared.consents
     await consents.agrees(peer_id_of(hub.key))
     consents._answers.update(dict.fromkeys(consents._answers, True))
-    assert (await fails(Reason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
+    assert (await fails(RequestFailureReason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
     assert held.arrived == []
 
 
@@ -309,4 +317,4 @@ async def test_files_take_the_relay_that_agrees_while_votes_take_another(nursery
     assert north.transport.relayed() == {south.name: hub.name}
     await willing.stop()
     await until(north.transport.unwilling_relays)
-    assert (await fails(Reason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
+    assert (await fails(RequestFailureReason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name

@@ -33,7 +33,7 @@ from comity.gossip.libp2p_host import (
 )
 from comity.gossip.libp2p_transport import PAUSE_S_MAX, PAUSE_S_MIN, PROTOCOL, Libp2pTransport
 from comity.gossip.streams import SILENT_TIMEOUTS_MAX
-from comity.gossip.transport import Peer, Reason, RequestError
+from comity.gossip.transport import Peer, RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError, TransportError
 from ears import echo
 from roads import DEADLINE_S, Road, Site, in_key_order, key_of, name_of, seed_of
@@ -209,7 +209,7 @@ async def test_a_member_is_known_by_its_key_and_not_by_its_address(noise: Road) 
     north.transport.set_peers([absent])
     with pytest.raises(RequestError) as caught:
         await north.transport.request(absent.name, b"", timeout_s=1)
-    assert caught.value.reason is Reason.UNREACHABLE
+    assert caught.value.reason is RequestFailureReason.UNREACHABLE
 
 
 @pytest.mark.slow
@@ -452,7 +452,7 @@ async def test_a_silent_connection_is_replaced(
     for _ in range(SILENT_TIMEOUTS_MAX):
         with pytest.raises(RequestError) as caught:
             await north.ask(south, b"", timeout_s=0.02)
-        assert caught.value.reason is Reason.TIMEOUT
+        assert caught.value.reason is RequestFailureReason.TIMEOUT
     await north.sees(south, up=False)
     await north.sees(south)
     assert await north.ask(south, b"x") == b"x"

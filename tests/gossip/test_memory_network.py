@@ -10,7 +10,7 @@ import trio.testing
 from trio.testing import MockClock
 
 from comity.gossip.gossip import BURST, pace_taken
-from comity.gossip.transport import Reason, RequestError
+from comity.gossip.transport import RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError
 from ears import Ear, echo, port
 from memory_network import MemoryNetwork, MemoryTransport
@@ -69,7 +69,7 @@ async def test_a_partition_separates_and_heals(nursery: trio.Nursery) -> None:
     assert await a.ask(b, b"x") == b"x"
     with pytest.raises(RequestError) as caught:
         await c.ask(a, b"")
-    assert caught.value.reason is Reason.UNREACHABLE
+    assert caught.value.reason is RequestFailureReason.UNREACHABLE
     network.heal()
     await c.sees(a)
     assert await c.ask(a, b"x") == b"x"
@@ -86,7 +86,7 @@ async def test_a_partition_ends_what_is_under_way(autojump_clock: MockClock, nur
     nursery.start_soon(cut)
     with pytest.raises(RequestError) as caught:
         await a.ask(b, b"")
-    assert caught.value.reason is Reason.CLOSED
+    assert caught.value.reason is RequestFailureReason.CLOSED
 
 
 async def test_who_floods_by_gossip_is_heard_at_its_pace(

@@ -15,10 +15,10 @@ from comity.gossip.transport import (
     ADDRESSES_MAX,
     EVENTS_MAX,
     PEERS_MAX,
-    Bounds,
+    ConnectionLimits,
     Peer,
     PeerEvent,
-    Presence,
+    PresenceTracker,
     check_peers,
 )
 from comity.protocol.errors import ConfigError
@@ -94,10 +94,10 @@ def test_a_peer_is_well_formed_by_construction() -> None:
 
 
 def test_bounds_only_narrow() -> None:
-    assert Bounds() == Bounds(FRAME_BYTES_MAX, IN_FLIGHT_MAX)
+    assert ConnectionLimits() == ConnectionLimits(FRAME_BYTES_MAX, IN_FLIGHT_MAX)
     for frame_bytes, in_flight in ((0, 1), (1, 0), (FRAME_BYTES_MAX + 1, 1), (1, IN_FLIGHT_MAX + 1)):
         with pytest.raises(ConfigError):
-            Bounds(frame_bytes, in_flight)
+            ConnectionLimits(frame_bytes, in_flight)
 
 
 def test_more_peers_than_a_node_can_hold_are_refused() -> None:
@@ -109,7 +109,7 @@ def test_more_peers_than_a_node_can_hold_are_refused() -> None:
 
 @pytest.mark.trio
 async def test_a_subscriber_begins_with_who_is_there_and_hears_each_change_once() -> None:
-    presence = Presence()
+    presence = PresenceTracker()
     presence.set("b", up=True)
     presence.set("a", up=True)
     events = presence.subscribe()
@@ -122,7 +122,7 @@ async def test_a_subscriber_begins_with_who_is_there_and_hears_each_change_once(
 
 @pytest.mark.trio
 async def test_a_subscriber_that_falls_behind_is_told_so_and_holds_nobody_up() -> None:
-    presence = Presence()
+    presence = PresenceTracker()
     slow, gone, quick = presence.subscribe(), presence.subscribe(), presence.subscribe()
     gone.close()
     for number in range(EVENTS_MAX + 1):

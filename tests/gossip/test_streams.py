@@ -17,10 +17,10 @@ from comity.gossip.streams import (
     REFUSALS_WAITING_MAX,
     SILENT_S_MIN,
     SILENT_TIMEOUTS_MAX,
-    AnswerStream,
     RequestStream,
+    ResponseStream,
 )
-from comity.gossip.transport import Bounds, Reason, RequestError
+from comity.gossip.transport import ConnectionLimits, RequestError, RequestFailureReason
 from comity.protocol.errors import TransportError
 from ears import echo
 from roads import DEADLINE_S
@@ -72,7 +72,7 @@ class Wire:
 
 @asynccontextmanager
 async def running(
-    stream: RequestStream | AnswerStream, within_s: float = DEADLINE_S
+    stream: RequestStream | ResponseStream, within_s: float = DEADLINE_S
 ) -> AsyncGenerator[trio.Event, None]:
     """The stream runs meanwhile; the event says that it has ended."""
     ended = trio.Event()
@@ -110,7 +110,7 @@ async def ask(stream: RequestStream, payload: bytes, into: list[object], timeout
 
 def requester() -> tuple[Wire, RequestStream, list[object]]:
     wire = Wire()
-    return wire, RequestStream(PEER, wire, Bounds()), []
+    return wire, RequestStream(PEER, wire, ConnectionLimits()), []
 
 
 async def test_frames_that_wait_together_leave_in_one_write() -> None:
@@ -129,7 +129,7 @@ async def test_frames_that_wait_together_leave_in_one_write() -> None:
         assert [len(FrameReader().feed(write)) for write in wire.writes] == [1, 5, 1]
         wire.say(*(response(frame.request_id, frame.payload) for frame in frames))
     assert len(answers) == 7
-    assert not any(isinstance(answer, Reason) for answer in answers)
+    assert not any(isinstance(answer, RequestFailureReason) for answer in answers)
 
 
 async def test_a_request_that_timed_out_unsent_is_never_sent(autojump_clock: MockClock) -> None:
@@ -142,7 +142,7 @@ async def test_a_request_that_timed_out_unsent_is_never_sent(autojump_clock: Moc
             asking.start_soon(ask, stream, b"still waiting", answers)
         wire.gate.set()
         await trio.testing.wait_all_tasks_blocked()
-    assert answers == [Reason.TIMEOUT] * 2
+    assert answers == [RequestFailureReason.TIMEOUT] * 2
     assert len(wire.frames()) == 1
 
 
@@ -159,10 +159,10 @@ async def test_a_silent_connection_is_given_up(autojump_clock: MockClock) -> Non
         for _ in range(SILENT_TIMEOUTS_MAX):
             await ask(stream, b"", answers)
         await ended.wait()
-        assert set(answers) == {Reason.TIMEOUT}
+        assert set(answers) == {RequestFailureReason.TIMEOUT}
         assert stream.silent
         await ask(stream, b"", answers)
-        assert answers[-1] is Reason.CLOSED
+        assert answers[-1] is RequestFailureReason.CLOSED
 
 
 async def test_impatience_is_no_evidence_of_silence(autojump_clock: MockClock) -> None:
@@ -172,7 +172,7 @@ async def test_impatience_is_no_evidence_of_silence(autojump_clock: MockClock) -
             await ask(stream, b"", answers, SILENT_S_MIN / 100)
         await ask(stream, b"", answers, -1.0)
         assert not ended.is_set()
-        assert set(answers) == {Reason.TIMEOUT}
+        assert set(answers) == {RequestFailureReason.TIMEOUT}
         await ask(stream, b"", answers, SILENT_S_MIN)
         await ended.wait()
 
@@ -189,7 +189,7 @@ async def test_a_peer_that_answers_against_the_rules_ends_the_stream(hostile: by
         await wire.heard(1)
         wire.say(hostile)
         await ended.wait()
-    assert answers == [Reason.CLOSED]
+    assert answers == [RequestFailureReason.CLOSED]
     assert not stream.silent
 
 
@@ -202,7 +202,7 @@ async def test_requests_end_when_the_stream_ends(how: str) -> None:
         await wire.heard(2)
         getattr(wire, how)()
         await ended.wait()
-    assert answers == [Reason.CLOSED] * 2
+    assert answers == [RequestFailureReason.CLOSED] * 2
 
 
 async def test_a_peer_says_no_reason_that_is_not_its_to_say() -> None:
@@ -216,7 +216,11 @@ async def test_a_peer_says_no_reason_that_is_not_its_to_say() -> None:
                 asking.start_soon(ask, stream, b"", answers)
                 await wire.heard(number + 1)
                 wire.say(Frame(FrameKind.FAILURE, number, reason))
-    assert answers == [Reason.BUSY, Reason.TOO_LARGE, *[Reason.FAILED] * 4]
+    assert answers == [
+        RequestFailureReason.BUSY,
+        RequestFailureReason.TOO_LARGE,
+        *[RequestFailureReason.FAILED] * 4,
+    ]
 
 
 async def test_a_second_answer_is_ignored() -> None:
@@ -237,7 +241,7 @@ async def test_a_second_answer_is_ignored() -> None:
 @pytest.mark.parametrize("hostile", [b"\xff" * 8, encode_frame(response(0))], ids=["too long", "an answer"])
 async def test_a_peer_that_asks_against_the_rules_ends_the_stream(hostile: bytes) -> None:
     wire = Wire()
-    async with running(AnswerStream(PEER, wire, echo, Bounds())) as ended:
+    async with running(ResponseStream(PEER, wire, echo, ConnectionLimits())) as ended:
         wire.say(request(0, b"fine"))
         assert await wire.heard(1) == [response(0, b"fine")]
         wire.say(hostile)
@@ -255,7 +259,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected() -> None:
         asked += 1
         return payload
 
-    async with running(AnswerStream(PEER, wire, count, Bounds(in_flight=4))) as ended:
+    async with running(ResponseStream(PEER, wire, count, ConnectionLimits(in_flight=4))) as ended:
         for number in range(REFUSALS_WAITING_MAX + 10):
             assert not ended.is_set() or number > REFUSALS_WAITING_MAX
             wire.say(request(number))
@@ -266,7 +270,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected() -> None:
 
 async def test_a_handler_that_hangs_gives_its_place_back(autojump_clock: MockClock) -> None:
     wire = Wire()
-    async with running(AnswerStream(PEER, wire, never, Bounds(in_flight=1)), 3 * HANDLER_S_MAX):
+    async with running(ResponseStream(PEER, wire, never, ConnectionLimits(in_flight=1)), 3 * HANDLER_S_MAX):
         began = trio.current_time()
         wire.say(request(0), request(1))
         failed = Frame(FrameKind.FAILURE, 0, b"failed")
@@ -282,6 +286,6 @@ async def test_what_a_handler_raises_stays_here(caplog: pytest.LogCaptureFixture
 
     wire = Wire()
     with caplog.at_level(logging.CRITICAL):
-        async with running(AnswerStream(PEER, wire, fails, Bounds())):
+        async with running(ResponseStream(PEER, wire, fails, ConnectionLimits())):
             wire.say(request(5, b"body"))
             assert await wire.heard(1) == [Frame(FrameKind.FAILURE, 5, b"failed")]

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 import trio
 
-from comity.gossip.transport import Bounds, Peer, PeerEvent, Reason, RequestError
+from comity.gossip.transport import ConnectionLimits, Peer, PeerEvent, RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError
 from ears import echo
 from roads import DEADLINE_S, Road, drain, in_key_order, key_of, name_of
@@ -42,7 +42,7 @@ class Gate:
                 await self._arrived.wait()
 
 
-async def fails(reason: Reason, request: Awaitable[bytes]) -> None:
+async def fails(reason: RequestFailureReason, request: Awaitable[bytes]) -> None:
     with pytest.raises(RequestError) as caught:
         await request
     assert caught.value.reason is reason
@@ -104,7 +104,7 @@ async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Roa
     north, south = await road.pair(echo, gate)
     with pytest.raises(RequestError) as caught:
         await north.ask(south, b"slow", timeout_s=0.05)
-    assert (caught.value.reason, caught.value.peer) == (Reason.TIMEOUT, south.name)
+    assert (caught.value.reason, caught.value.peer) == (RequestFailureReason.TIMEOUT, south.name)
     gate.open()
     assert await north.ask(south, b"next") == b"next"
     assert gate.seen == [(north.name, b"slow"), (north.name, b"next")]
@@ -113,7 +113,9 @@ async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Roa
 @pytest.mark.quick
 async def test_an_unknown_peer_is_not_a_member(road: Road) -> None:
     north, south = await road.pair(echo, echo)
-    await fails(Reason.NOT_A_MEMBER, north.transport.request(name_of("nobody"), b"", timeout_s=1))
+    await fails(
+        RequestFailureReason.NOT_A_MEMBER, north.transport.request(name_of("nobody"), b"", timeout_s=1)
+    )
     assert await north.ask(south, b"still") == b"still"
 
 
@@ -124,7 +126,7 @@ async def test_a_peer_that_is_down_is_unreachable_at_once(road: Road) -> None:
     peer = south.peer
     await south.stop()
     north.transport.set_peers([peer])
-    await fails(Reason.UNREACHABLE, north.ask(south, b"", timeout_s=60))
+    await fails(RequestFailureReason.UNREACHABLE, north.ask(south, b"", timeout_s=60))
     assert north.transport.connected() == frozenset()
 
 
@@ -141,7 +143,7 @@ async def test_a_stranger_is_refused(road: Road) -> None:
     north.transport.set_peers([south.peer])
     south.transport.set_peers([north.peer])
     await south.sees(north)
-    await fails(Reason.UNREACHABLE, stranger.ask(north, b"let me in"))
+    await fails(RequestFailureReason.UNREACHABLE, stranger.ask(north, b"let me in"))
     assert stranger.transport.connected() == frozenset()
     assert gate.seen == []
     # It was refused for who it is: named by north, it is let in.
@@ -157,7 +159,7 @@ async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
     assert list(drain(events)) == [PeerEvent(south.name, up=True)]
     await south.stop()
     await north.sees(south, up=False)
-    await fails(Reason.UNREACHABLE, north.ask(south, b""))
+    await fails(RequestFailureReason.UNREACHABLE, north.ask(south, b""))
     back = await road.start("south", echo, again=south)
     back.transport.set_peers([north.peer])
     await north.sees(back)
@@ -174,13 +176,13 @@ async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Road) -
     north, south = await road.pair(echo, gate)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
-            asking.start_soon(fails, Reason.CLOSED, north.ask(south, b"held"))
+            asking.start_soon(fails, RequestFailureReason.CLOSED, north.ask(south, b"held"))
             await gate.holds(1)
             north.transport.set_peers([])
             assert north.transport.connected() == frozenset()
 
     await south.sees(north, up=False)
-    await fails(Reason.NOT_A_MEMBER, north.ask(south, b""))
+    await fails(RequestFailureReason.NOT_A_MEMBER, north.ask(south, b""))
     north.transport.set_peers([south.peer])
     await north.sees(south)
     await south.sees(north)
@@ -193,15 +195,17 @@ async def test_requests_end_when_the_peer_stops(road: Road) -> None:
     north, south = await road.pair(echo, gate)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
-            asking.start_soon(fails, Reason.CLOSED, north.ask(south, b"held"))
+            asking.start_soon(fails, RequestFailureReason.CLOSED, north.ask(south, b"held"))
             await gate.holds(1)
             await south.stop()
 
 
 async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
     gate = Gate()
-    north, south = await road.pair(echo, gate, bounds=(Bounds(in_flight=5), Bounds(in_flight=2)))
-    reasons: list[Reason] = []
+    north, south = await road.pair(
+        echo, gate, bounds=(ConnectionLimits(in_flight=5), ConnectionLimits(in_flight=2))
+    )
+    reasons: list[RequestFailureReason] = []
     answers: list[bytes] = []
 
     async def ask(payload: bytes) -> None:
@@ -216,14 +220,14 @@ async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
         async with trio.open_nursery() as asking:
             for number in range(5):
                 asking.start_soon(ask, bytes([number]))
-    assert reasons == [Reason.BUSY] * 3
+    assert reasons == [RequestFailureReason.BUSY] * 3
     assert len(answers) == len(gate.seen) == 2
     assert await north.ask(south, b"later") == b"later"
 
 
 async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
     gate = Gate()
-    north, south = await road.pair(echo, gate, bounds=(Bounds(in_flight=2), Bounds()))
+    north, south = await road.pair(echo, gate, bounds=(ConnectionLimits(in_flight=2), ConnectionLimits()))
     answers: list[bytes] = []
 
     async def ask(payload: bytes) -> None:
@@ -234,7 +238,7 @@ async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
             for number in range(5):
                 asking.start_soon(ask, bytes([number]))
             await gate.holds(2)
-            await fails(Reason.TIMEOUT, north.ask(south, b"no place", timeout_s=0.05))
+            await fails(RequestFailureReason.TIMEOUT, north.ask(south, b"no place", timeout_s=0.05))
             assert len(gate.seen) == 2
             gate.open()
     assert sorted(answers) == [bytes([number]) for number in range(5)]
@@ -246,11 +250,11 @@ async def test_what_is_larger_than_a_frame_is_refused(road: Road, caplog: pytest
     async def tenfold(_peer: str, payload: bytes) -> bytes:
         return payload * 10
 
-    small = Bounds(frame_bytes=1_000)
+    small = ConnectionLimits(frame_bytes=1_000)
     north, south = await road.pair(echo, tenfold, bounds=(small, small))
     assert await north.ask(south, bytes(100)) == bytes(1_000)
     for size in (101, 1_001):
-        await fails(Reason.TOO_LARGE, north.ask(south, bytes(size)))
+        await fails(RequestFailureReason.TOO_LARGE, north.ask(south, bytes(size)))
     assert await north.ask(south, b"1") == b"1" * 10
 
 
@@ -265,7 +269,7 @@ async def test_a_handler_that_fails_fails_one_request_only(
     north, south = await road.pair(echo, picky)
     with caplog.at_level(logging.CRITICAL), pytest.raises(RequestError) as caught:
         await north.ask(south, b"bad")
-    assert caught.value.reason is Reason.FAILED
+    assert caught.value.reason is RequestFailureReason.FAILED
     assert "secret" not in str(caught.value)
     assert await north.ask(south, b"good") == b"good"
 
@@ -274,7 +278,7 @@ async def test_a_transport_that_does_not_run_reaches_nobody(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     await north.stop()
     assert north.transport.connected() == frozenset()
-    await fails(Reason.UNREACHABLE, north.ask(south, b""))
+    await fails(RequestFailureReason.UNREACHABLE, north.ask(south, b""))
 
 
 @pytest.mark.quick
@@ -293,4 +297,4 @@ async def test_a_new_key_under_an_old_name_is_another_node(road: Road) -> None:
     north.transport.set_peers([Peer(south.name, key_of("other"), south.peer.addresses)])
     assert north.transport.connected() == frozenset()
     await south.sees(north, up=False)
-    await fails(Reason.UNREACHABLE, north.ask(south, b""))
+    await fails(RequestFailureReason.UNREACHABLE, north.ask(south, b""))

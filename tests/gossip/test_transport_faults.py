@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from comity.gossip.transport import Fault, Peer, PeerFault
+from comity.gossip.transport import ConnectionFault, Peer, PeerFault
 from ears import echo
 from roads import DEADLINE_S, Road, Site, key_of
 
@@ -23,7 +23,7 @@ async def until(condition: Callable[[], bool]) -> None:
                 await trio.sleep_forever()
 
 
-async def fault_of(site: Site, other: str, wanted: Fault) -> PeerFault:
+async def fault_of(site: Site, other: str, wanted: ConnectionFault) -> PeerFault:
     """Wait until a site finds this fault of a peer."""
     await until(lambda: other in site.transport.faults() and site.transport.faults()[other].fault is wanted)
     return site.transport.faults()[other]
@@ -34,21 +34,21 @@ async def test_nobody_at_an_address_is_a_fault_of_the_network(noise: Road) -> No
     peer = south.peer
     await south.stop()
     north.transport.set_peers([peer])
-    await fault_of(north, south.name, Fault.UNREACHABLE)
+    await fault_of(north, south.name, ConnectionFault.UNREACHABLE)
 
 
 async def test_another_node_at_an_address_is_a_fault_of_identity(noise: Road) -> None:
     north, south = await noise.start("north", echo), await noise.start("south", echo)
     (address,) = south.peer.addresses
     north.transport.set_peers([Peer(south.name, key_of("another"), (address,))])
-    found = await fault_of(north, south.name, Fault.OTHER_KEY)
+    found = await fault_of(north, south.name, ConnectionFault.OTHER_KEY)
     assert found.detail == address
 
 
 async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: Road) -> None:
     north, south = await noise.start("north", echo), await noise.start("south", echo)
     north.transport.set_peers([south.peer])
-    await fault_of(north, south.name, Fault.TURNED_AWAY)
+    await fault_of(north, south.name, ConnectionFault.TURNED_AWAY)
     south.transport.set_peers([north.peer])
     await north.sees(south)
     assert north.transport.faults() == {}
@@ -63,6 +63,6 @@ async def test_two_nodes_with_one_key_are_noticed_by_both_and_by_their_peer(
     north.transport.set_peers([Peer(twins[0].name, twins[0].key)])
     for twin in twins:
         twin.transport.set_peers([north.peer])
-    await fault_of(north, twins[0].name, Fault.TWICE)
+    await fault_of(north, twins[0].name, ConnectionFault.TWICE)
     await until(lambda: all(twin.transport.has_twin() for twin in twins))
     assert not north.transport.has_twin()

@@ -14,7 +14,7 @@ import trio
 
 import comity
 from api_calls import approver, equip
-from comity.node.client import ReleaseForm
+from comity.node.client import ReleaseRequest
 from comity.protocol.bodies.governance import AssetRule, Release
 from houses import found, inhabited, short_folder
 from neighbours import conda_environment
@@ -164,7 +164,7 @@ async def test_an_imported_key_looks_at_a_result_and_releases_it(place, tmp_path
             step = await trio.to_thread.run_sync(
                 lambda: make("visits", rows, purpose="care", store=store, home=north.home.path)
             )
-            copy = ReleaseForm(version := step.versions[0].record, SOUTH)
+            copy = ReleaseRequest(version := step.versions[0].record, SOUTH)
             address = await browser.enter(north)
             await browser.call(f"{await browser.element('#pem')}/value", text=str(place / "dpo.pem"))
             await browser.press("#import")

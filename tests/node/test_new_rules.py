@@ -15,7 +15,7 @@ from api_calls import equip, solo, step, submit
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing import context
 from comity.node.startup import read_home_contents
 from comity.protocol.serialization.toml_values import date_of
@@ -27,7 +27,7 @@ from world import NORTH, RULES, policy_body
 pytestmark = pytest.mark.slow
 
 
-def drafted(home: Home, path: Path) -> Path:
+def drafted(home: NodeDirectory, path: Path) -> Path:
     """Write the next configuration version, drafted some time ago."""
     held = read_coalition(home.coalition)
     author, policy = hand_of(home).organization(None, held.coalition), policy_body(f"{RULES}\n// New.\n")
@@ -36,7 +36,7 @@ def drafted(home: Home, path: Path) -> Path:
     return path
 
 
-async def run(home: Home, *words: object, status: int = 0) -> Said:
+async def run(home: NodeDirectory, *words: object, status: int = 0) -> Said:
     return await trio.to_thread.run_sync(lambda: comity(*words, "--home", home.path, status=status))
 
 

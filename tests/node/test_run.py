@@ -17,22 +17,22 @@ import trio
 from structlog.testing import capture_logs
 
 from api_calls import equip, make, step, submit
-from comity.gossip.transport import Handler
+from comity.gossip.transport import RequestHandler
 from comity.node import periodic_tasks
 from comity.node.api.http_server import open_socket
-from comity.node.client.step_schemas import OutputForm
+from comity.node.client.step_schemas import OutputSpec
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import write_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.core import service
-from comity.node.core.service import Service
-from comity.node.node_dir.node_directory import Home
-from comity.node.periodic_tasks import Upkeep
+from comity.node.core.service import CoalitionService
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.periodic_tasks import PeriodicTasks
 from comity.node.run import libp2p_transport
 from comity.node.signing.owner_records import owner_policy_record
-from comity.node.startup import HomeContents, build_core, read_home_contents
+from comity.node.startup import NodeDirectoryContents, build_core, read_home_contents
 from comity.node.store.queries import Store
-from comity.node.telemetry.systemd import Readiness
+from comity.node.telemetry.systemd import SystemdNotifier
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 from command_line import comity
@@ -60,11 +60,11 @@ SOLO = (NORTH,)
 
 
 @pytest.fixture
-def home(place: Path) -> Home:
+def home(place: Path) -> NodeDirectory:
     return found(place, SOLO)[NORTH]
 
 
-async def begin(home: Home, **options: Any) -> None:
+async def begin(home: NodeDirectory, **options: Any) -> None:
     """Start a node and stop it again; what it raises is unwrapped."""
     try:
         async with street() as here:
@@ -91,13 +91,15 @@ async def test_a_coalition_that_is_not_founded_does_not_run(place: Path) -> None
 
 
 @pytest.mark.parametrize(("name", "mode", "cure"), [("keys/node.pem", 0o640, "600"), ("", 0o755, "700")])
-def test_a_key_or_a_home_that_others_can_read_is_refused(home: Home, name: str, mode: int, cure: str) -> None:
+def test_a_key_or_a_home_that_others_can_read_is_refused(
+    home: NodeDirectory, name: str, mode: int, cure: str
+) -> None:
     (home.path / name).chmod(mode)
     with pytest.raises(ConfigError, match=f"chmod {cure}"):
         read_home_contents(home)
 
 
-async def test_a_key_without_certificate_says_who_has_to_sign(home: Home) -> None:
+async def test_a_key_without_certificate_says_who_has_to_sign(home: NodeDirectory) -> None:
     file = read_coalition(home.coalition)
     write_coalition(
         home.coalition,
@@ -108,7 +110,7 @@ async def test_a_key_without_certificate_says_who_has_to_sign(home: Home) -> Non
 
 
 @pytest.mark.parametrize("wrong", [-400 * DAY_S, 400 * DAY_S])
-async def test_a_wrong_clock_is_said(home: Home, wrong: int) -> None:
+async def test_a_wrong_clock_is_said(home: NodeDirectory, wrong: int) -> None:
     with pytest.raises(ConfigError, match=r"certificate is valid from .*, but the system time is"):
         await begin(home, clock=ManualClock(int(time.time()) + wrong))
 
@@ -123,7 +125,7 @@ async def test_a_clock_before_the_epoch_is_said(place: Path, monkeypatch: pytest
 
 
 @pytest.mark.slow
-async def test_one_process_holds_a_store(home: Home) -> None:
+async def test_one_process_holds_a_store(home: NodeDirectory) -> None:
     async with street() as here:
         await here.start(home)
         with pytest.raises(StoreError, match="in use by process"), capture_logs() as logged:
@@ -132,7 +134,7 @@ async def test_one_process_holds_a_store(home: Home) -> None:
         assert "node_stopped" not in {line["event"] for line in logged}
 
 
-async def test_a_socket_that_answers_is_not_taken(home: Home) -> None:
+async def test_a_socket_that_answers_is_not_taken(home: NodeDirectory) -> None:
     with (
         contextlib.closing(open_socket(home.socket)),
         pytest.raises(ConfigError, match="already listening on"),
@@ -141,7 +143,7 @@ async def test_a_socket_that_answers_is_not_taken(home: Home) -> None:
 
 
 @pytest.mark.slow
-async def test_a_socket_that_was_left_behind_is_replaced(home: Home) -> None:
+async def test_a_socket_that_was_left_behind_is_replaced(home: NodeDirectory) -> None:
     left = socket.socket(socket.AF_UNIX)
     left.bind(str(home.socket))
     left.close()
@@ -150,14 +152,14 @@ async def test_a_socket_that_was_left_behind_is_replaced(home: Home) -> None:
         assert (await house.until(lambda status: True))["member"] == NORTH
 
 
-async def test_a_file_in_the_place_of_the_socket_is_not_removed(home: Home) -> None:
+async def test_a_file_in_the_place_of_the_socket_is_not_removed(home: NodeDirectory) -> None:
     home.socket.write_text("precious")
     with pytest.raises(ConfigError, match="is not a socket"):
         await begin(home)
     assert home.socket.read_text() == "precious"
 
 
-async def test_a_port_in_use_ends_the_node_with_a_sentence(home: Home) -> None:
+async def test_a_port_in_use_ends_the_node_with_a_sentence(home: NodeDirectory) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         home.config.write_text(home.config.read_text().replace("/tcp/0", f"/tcp/{taken.getsockname()[1]}"))
         with pytest.raises(ConfigError, match="in use"):
@@ -177,7 +179,7 @@ class FailingStore(MemoryStore):
         return super().put(records, durable=durable, own=own)
 
 
-async def test_a_node_whose_disk_fails_stops(home: Home) -> None:
+async def test_a_node_whose_disk_fails_stops(home: NodeDirectory) -> None:
     store = FailingStore()
 
     async def fail() -> None:
@@ -192,7 +194,7 @@ async def test_a_node_whose_disk_fails_stops(home: Home) -> None:
     assert excinfo.group_contains(StoreError, match="the disk failed")
 
 
-async def test_a_side_file_that_cannot_be_written_ends_no_node(home: Home) -> None:
+async def test_a_side_file_that_cannot_be_written_ends_no_node(home: NodeDirectory) -> None:
     home.governed.mkdir()
     home.proposals.write_text("a file in the place of the folder")
     with capture_logs() as lines:
@@ -213,10 +215,10 @@ async def test_a_defect_in_a_refresh_ends_no_node(
         refreshed.append(trio.current_time())
         raise KeyError("a defect")
 
-    monkeypatch.setattr(Upkeep, "refresh", refresh)
-    house = SimpleNamespace(home=Home(place), config=SimpleNamespace(withheld_days=1))
+    monkeypatch.setattr(PeriodicTasks, "refresh", refresh)
+    house = SimpleNamespace(home=NodeDirectory(place), config=SimpleNamespace(withheld_days=1))
     core = still(World(), NORTH)
-    surroundings = Upkeep(house, core, Service(core, Inline()), None)
+    surroundings = PeriodicTasks(house, core, CoalitionService(core, Inline()), None)
     with trio.move_on_after(periodic_tasks.FOLLOW_EVERY_S + 1):
         await surroundings.follow()
     assert len(refreshed) == 2
@@ -248,14 +250,14 @@ async def test_members_that_all_moved_meet_with_the_file_of_one_home(
                 pass
 
 
-def addresses_in(home: Home, member: str) -> tuple[str, ...]:
+def addresses_in(home: NodeDirectory, member: str) -> tuple[str, ...]:
     """The addresses of a member's node in the coalition file of a home."""
     (entry,) = (each for each in read_coalition(home.coalition).members if each.id == member)
     return entry.nodes[0].addresses
 
 
 async def test_a_disk_that_fails_during_maintenance_is_logged(
-    home: Home, monkeypatch: pytest.MonkeyPatch
+    home: NodeDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An idle node meets a full disk there. Its runbook looks for `store_failed`."""
 
@@ -302,8 +304,8 @@ async def test_the_store_of_another_coalition_is_refused(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_the_store_is_given_back_however_a_node_ends(home: Home) -> None:
-    def broken(house: HomeContents, handler: Handler) -> LocalTransport:
+async def test_the_store_is_given_back_however_a_node_ends(home: NodeDirectory) -> None:
+    def broken(house: NodeDirectoryContents, handler: RequestHandler) -> LocalTransport:
         raise ConfigError("no road")
 
     with pytest.raises(ConfigError, match="no road"):
@@ -336,7 +338,7 @@ async def test_an_empty_store_in_the_place_of_a_lost_one_makes_no_version_again(
         assert made["generation"] > 1
 
 
-class EndedAtOnce(Readiness):
+class EndedAtOnce(SystemdNotifier):
     """A service manager that ends a node as soon as it is ready."""
 
     def ready(self, status: str) -> None:
@@ -367,20 +369,20 @@ async def test_a_node_goes_on_where_it_was(place: Path) -> None:
         await restart_and_compare(here, homes)
 
 
-async def restart_and_compare(here: Street, homes: dict[str, Home]) -> None:
+async def restart_and_compare(here: Street, homes: dict[str, NodeDirectory]) -> None:
     houses = {member: await here.start(home) for member, home in homes.items()}
     north = houses[NORTH]
     for house in houses.values():
         await house.meets(4)
     await equip(north, classes=("agent",))
-    form = step("pooled", outputs=[OutputForm("pooled")], wait_s=DEADLINE_S)
+    form = step("pooled", outputs=[OutputSpec("pooled")], wait_s=DEADLINE_S)
     deferred = await north.ask(lambda client: client.submit_step(replace(form, wait_s=0.5)))
     intent, wait = deferred.intent, Wait(DEADLINE_S)
     while deferred.outcome == "held":
         await wait.let_run(deferred)
         deferred = await north.ask(lambda client: client.step(intent))
     permitted = await north.ask(
-        lambda client: client.submit_step(replace(form, step="a", outputs=[OutputForm("plain/a")]))
+        lambda client: client.submit_step(replace(form, step="a", outputs=[OutputSpec("plain/a")]))
     )
     assert (deferred.outcome, permitted.outcome) == ("defer", "execute")
     await north.end()

@@ -12,7 +12,7 @@ from comity.node.messages.escaping import visible, word
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import (
     AssetName,
-    AssetSlot,
+    AssetPartitionKey,
     asset_spelled,
     has_member,
     whole_pattern,
@@ -32,7 +32,7 @@ def test_an_id_gives_every_form_of_the_name() -> None:
 
 
 def test_a_slot_loses_its_member_and_keeps_its_partition() -> None:
-    assert AssetSlot(f"{OWN}/study/visits", "2026/01").without_member() == AssetSlot(
+    assert AssetPartitionKey(f"{OWN}/study/visits", "2026/01").without_member() == AssetPartitionKey(
         "study/visits", "2026/01"
     )
 

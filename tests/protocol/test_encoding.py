@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN, ITEMS_MAX, STRING_BYTES_MAX
-from comity.protocol.serialization.encoding import Form, decode, decode_value, encode, pack
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, decode_value, encode, pack
 from comity.protocol.serialization.identifiers import Int
 from reference_encoding import misspell, misspellings, reference_encode
 from strategies import values
@@ -26,12 +26,12 @@ VECTORS: dict[str, Any] = json.loads(
 )
 
 
-class Inner(Form, frozen=True):
+class Inner(CanonicalStruct, frozen=True):
     name: str
     note: str = ""
 
 
-class Outer(Form, frozen=True):
+class Outer(CanonicalStruct, frozen=True):
     """Every sort of optional field."""
 
     size: Annotated[int, msgspec.Meta(ge=0, le=99)]

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN
-from comity.protocol.serialization.encoding import Form, decode, decode_value, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, decode_value, encode
 from comity.protocol.serialization.kinds import KINDS
 from reference_encoding import misspell, misspellings, reference_encode
 from strategies import forms, of_form
@@ -27,7 +27,7 @@ EXAMPLES, THOROUGH_EXAMPLES = 2, 8
 """For each of a hundred forms, which share one codec. The thorough profile is for laws of one type."""
 
 
-def fields_of(form: type[Form]) -> tuple[mi.Field, ...]:
+def fields_of(form: type[CanonicalStruct]) -> tuple[mi.Field, ...]:
     info = mi.type_info(form)
     assert isinstance(info, mi.StructType)
     return info.fields
@@ -120,12 +120,12 @@ def test_every_body_is_salted_and_can_name_critical_fields() -> None:
 
 @pytest.mark.mostly_slow(109)
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
-def test_what_holds_of_every_value_of_a_form(form: type[Form], *, thorough: bool) -> None:
+def test_what_holds_of_every_value_of_a_form(form: type[CanonicalStruct], *, thorough: bool) -> None:
     """To draw a value costs more than to check a law: each value is held against all of them."""
 
     @settings(max_examples=THOROUGH_EXAMPLES if thorough else EXAMPLES)
     @given(of_form(form), st.data())
-    def holds(value: Form, data: st.DataObject) -> None:
+    def holds(value: CanonicalStruct, data: st.DataObject) -> None:
         plain: Any = decode_value(encode(value), MIB)
         what_is_written_is_read_back(value, form)
         no_other_spelling_is_read(value, form, plain, data)
@@ -136,13 +136,15 @@ def test_what_holds_of_every_value_of_a_form(form: type[Form], *, thorough: bool
     holds()
 
 
-def what_is_written_is_read_back(value: Form, form: type[Form]) -> None:
+def what_is_written_is_read_back(value: CanonicalStruct, form: type[CanonicalStruct]) -> None:
     data = encode(value)
     assert decode(data, form, MIB) == value
     assert reference_encode(decode_value(data, MIB)) == data
 
 
-def no_other_spelling_is_read(value: Form, form: type[Form], plain: Any, data: st.DataObject) -> None:
+def no_other_spelling_is_read(
+    value: CanonicalStruct, form: type[CanonicalStruct], plain: Any, data: st.DataObject
+) -> None:
     wrong = misspell(plain, *data.draw(st.sampled_from(misspellings(plain)), label="part"))
     with pytest.raises(DecodeError):
         decode(wrong, form, MIB)
@@ -154,7 +156,7 @@ def no_other_spelling_is_read(value: Form, form: type[Form], plain: Any, data: s
 
 
 def unknown_fields_are_passed_over_unless_they_are_critical(
-    value: Form, form: type[Form], plain: Any
+    value: CanonicalStruct, form: type[CanonicalStruct], plain: Any
 ) -> None:
     if form.__struct_config__.forbid_unknown_fields:
         with pytest.raises(DecodeError):
@@ -166,7 +168,7 @@ def unknown_fields_are_passed_over_unless_they_are_critical(
         decode(encode({**plain, "zz": 1, "critical": critical}), form, MIB)
 
 
-def no_field_is_written_empty(form: type[Form], plain: Any, data: st.DataObject) -> None:
+def no_field_is_written_empty(form: type[CanonicalStruct], plain: Any, data: st.DataObject) -> None:
     absent = [f for f in fields_of(form) if not f.required and f.encode_name not in plain]
     if not absent:
         return
@@ -177,7 +179,7 @@ def no_field_is_written_empty(form: type[Form], plain: Any, data: st.DataObject)
             decode(encode({**plain, field.encode_name: empty}), form, MIB)
 
 
-def a_required_field_cannot_be_missing(form: type[Form], plain: Any) -> None:
+def a_required_field_cannot_be_missing(form: type[CanonicalStruct], plain: Any) -> None:
     for field in fields_of(form):
         if field.required:
             with pytest.raises(DecodeError):
@@ -187,6 +189,6 @@ def a_required_field_cannot_be_missing(form: type[Form], plain: Any) -> None:
 @given(st.lists(st.text("abc", max_size=3), min_size=1, unique=True))
 def test_a_partition_is_found_in_any_order_of_the_items(partitions: list[str]) -> None:
     for listed in (partitions, sorted(partitions)):
-        group = ItemClass("a.example/a", tuple(Item(1, partition) for partition in listed))
+        group = PartitionGroup("a.example/a", tuple(OutputPartition(1, partition) for partition in listed))
         assert [group.index_of(partition) for partition in listed] == list(range(len(listed)))
         assert group.index_of("d") is None

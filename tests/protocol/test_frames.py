@@ -9,8 +9,7 @@ from hypothesis import given
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
-    AskFrame,
-    CosignedFrame,
+    CosignatureFrame,
     CosignFrame,
     DeclineFrame,
     FeedFrame,
@@ -21,28 +20,36 @@ from comity.protocol.exchange.frames import (
     ProblemFrame,
     RecordsFrame,
     VoteFrame,
+    VoteRequestFrame,
     decode_answer,
     decode_request,
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX, FRAME_BYTES_MAX
-from comity.protocol.serialization.encoding import Form, decode_value, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode_value, encode
 from strategies import of_form
 
-REQUESTS: tuple[type[Form], ...] = (AskFrame, FetchFrame, FeedFrame, HeadFrame, OfferFrame, CosignFrame)
-ANSWERS: tuple[type[Form], ...] = (
+REQUESTS: tuple[type[CanonicalStruct], ...] = (
+    VoteRequestFrame,
+    FetchFrame,
+    FeedFrame,
+    HeadFrame,
+    OfferFrame,
+    CosignFrame,
+)
+ANSWERS: tuple[type[CanonicalStruct], ...] = (
     VoteFrame,
     DeclineFrame,
     PageFrame,
     RecordsFrame,
-    CosignedFrame,
+    CosignatureFrame,
     ProblemFrame,
 )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", REQUESTS + ANSWERS, ids=lambda form: form.__name__)
-def test_a_frame_is_read_back_on_its_own_side_only(form: type[Form]) -> None:
+def test_a_frame_is_read_back_on_its_own_side_only(form: type[CanonicalStruct]) -> None:
     ours, theirs = (decode_request, decode_answer) if form in REQUESTS else (decode_answer, decode_request)
 
     @given(of_form(form))

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
 from comity.protocol.exchange.frames import (
-    AskFrame,
     FetchFrame,
     PageFrame,
+    VoteRequestFrame,
     decode_answer,
     decode_request,
     encode_frame,
@@ -40,7 +40,7 @@ BUNDLE = Bundle(
     records=tuple(sorted((r for k, r in RECORDS.items() if k != "epoch"), key=lambda r: r.id)),
 )
 FRAMES = (
-    encode_frame(AskFrame(ask=RECORDS["ask"].encoded(), records=(RECORDS["intent"].encoded(),))),
+    encode_frame(VoteRequestFrame(ask=RECORDS["ask"].encoded(), records=(RECORDS["intent"].encoded(),))),
     encode_frame(FetchFrame(ids=(RECORDS["ask"].id,))),
     encode_frame(
         PageFrame(incarnation=b"i" * 16, position=7, records=(RECORDS["credential"].encoded(),), more=True)

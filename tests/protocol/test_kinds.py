@@ -8,7 +8,7 @@ from typing import get_args
 
 import pytest
 
-from comity.protocol.serialization.kinds import KINDS, Kind, Trait
+from comity.protocol.serialization.kinds import KINDS, RecordKind, Trait
 
 SPECIFICATION = Path(__file__).parents[2] / "docs" / "spec" / "kinds.md"
 
@@ -55,7 +55,7 @@ def test_the_table_cannot_be_written() -> None:
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.name)
-def test_polarity_log_and_erasure_fit_together(kind: Kind) -> None:
+def test_polarity_log_and_erasure_fit_together(kind: RecordKind) -> None:
     assert bool(kind.outcomes) == (kind.polarity == "by_outcome")
     assert bool(kind.adverse_outcomes) == (kind.polarity == "by_outcome")
     assert kind.adverse_outcomes < kind.outcomes or not kind.outcomes
@@ -90,7 +90,7 @@ def test_what_is_adverse() -> None:
     }
 
 
-def row(kind: Kind) -> tuple[str, ...]:
+def row(kind: RecordKind) -> tuple[str, ...]:
     """A kind as the specification writes it: adverse outcomes are marked with a dagger."""
     outcomes = [
         f"`{name}`†" if name in kind.adverse_outcomes else f"`{name}`" for name in sorted(kind.outcomes)

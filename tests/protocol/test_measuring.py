@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.protocol.bodies.execution import Ask, Vote
+from comity.protocol.bodies.execution import Vote, VoteRequest
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import DEPTH_MAX, ITEMS_MAX, VALUES_MAX
 from comity.protocol.serialization.encoded_size import measure
@@ -103,4 +103,4 @@ def test_what_a_form_has_no_place_for_is_not_built() -> None:
     """An unknown field of a short record is counted like everything else."""
     ask = {"unknown": [[{}] * 900] * 5, "v": 1}
     with pytest.raises(DecodeError, match="not a Ask"):
-        decode(encode(ask), Ask, MIB)
+        decode(encode(ask), VoteRequest, MIB)

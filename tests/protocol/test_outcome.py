@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
-    Mode,
     Need,
     Obligation,
     Outcome,
+    OutcomeKind,
     Ranges,
     contains,
     execute,
@@ -63,7 +63,12 @@ extents = st.builds(
     st.frozensets(st.integers(0, COLUMNS - 1)),
 )
 raw = st.builds(
-    Outcome, mode=st.sampled_from(Mode), extent=extents, obligations=obligations, needs=needs, causes=causes
+    Outcome,
+    mode=st.sampled_from(OutcomeKind),
+    extent=extents,
+    obligations=obligations,
+    needs=needs,
+    causes=causes,
 )
 outcomes = raw.map(lambda outcome: normal(outcome, FULL))
 
@@ -142,14 +147,14 @@ def test_normal_is_idempotent(outcome: Outcome) -> None:
 
 @pytest.mark.quick
 def test_the_modes_are_ordered() -> None:
-    assert [mode.value for mode in sorted(Mode, key=lambda m: m.rank)] == [
+    assert [mode.value for mode in sorted(OutcomeKind, key=lambda m: m.rank)] == [
         "refuse",
         "defer",
         "restrict",
         "execute",
     ]
-    for low in Mode:
-        for high in Mode:
+    for low in OutcomeKind:
+        for high in OutcomeKind:
             found = joined(Outcome(mode=low, extent=FULL), Outcome(mode=high, extent=FULL)).mode
             assert found is min(low, high, key=lambda mode: mode.rank)
 
@@ -160,42 +165,42 @@ def test_the_modes_are_ordered() -> None:
 @pytest.mark.quick
 def test_less_than_everything_is_restrict() -> None:
     part = Extent(items=FULL.items, columns=((0, 1),))
-    assert normal(Outcome(mode=Mode.EXECUTE, extent=part), FULL).mode is Mode.RESTRICT
+    assert normal(Outcome(mode=OutcomeKind.EXECUTE, extent=part), FULL).mode is OutcomeKind.RESTRICT
     assert normal(execute(FULL), FULL) == execute(FULL)
 
 
 @pytest.mark.quick
 def test_an_obligation_is_restrict() -> None:
-    obliged = Outcome(mode=Mode.EXECUTE, extent=FULL, obligations=(Obligation(code="a"),))
-    assert normal(obliged, FULL).mode is Mode.RESTRICT
+    obliged = Outcome(mode=OutcomeKind.EXECUTE, extent=FULL, obligations=(Obligation(code="a"),))
+    assert normal(obliged, FULL).mode is OutcomeKind.RESTRICT
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("mode", Mode)
+@pytest.mark.parametrize("mode", OutcomeKind)
 @pytest.mark.parametrize(
     "extent",
     [Extent(), Extent(items=FULL.items), Extent(columns=FULL.columns)],
     ids=["none", "no column", "no item"],
 )
-def test_an_empty_extent_is_refuse_and_says_so(mode: Mode, extent: Extent) -> None:
+def test_an_empty_extent_is_refuse_and_says_so(mode: OutcomeKind, extent: Extent) -> None:
     found = normal(Outcome(mode=mode, extent=extent), FULL)
-    assert found.mode is Mode.REFUSE
+    assert found.mode is OutcomeKind.REFUSE
     assert [cause.code for cause in found.causes] == ["extent_empty"]
 
 
 @pytest.mark.quick
 def test_a_class_without_columns_is_not_empty_for_want_of_them() -> None:
     assert not extent_is_empty(NO_TABLE, NO_TABLE)
-    assert normal(execute(NO_TABLE), NO_TABLE).mode is Mode.EXECUTE
+    assert normal(execute(NO_TABLE), NO_TABLE).mode is OutcomeKind.EXECUTE
     assert extent_is_empty(Extent(), NO_TABLE)
 
 
 @pytest.mark.quick
 def test_disjoint_restrictions_leave_nothing() -> None:
     """The zip code or the birth date, never both: one bundle forbids the one, one the other."""
-    left = Outcome(mode=Mode.RESTRICT, extent=Extent(FULL.items, ((0, 0),)))
-    right = Outcome(mode=Mode.RESTRICT, extent=Extent(FULL.items, ((1, 1),)))
-    assert joined(left, right).mode is Mode.REFUSE
+    left = Outcome(mode=OutcomeKind.RESTRICT, extent=Extent(FULL.items, ((0, 0),)))
+    right = Outcome(mode=OutcomeKind.RESTRICT, extent=Extent(FULL.items, ((1, 1),)))
+    assert joined(left, right).mode is OutcomeKind.REFUSE
 
 
 # Support
@@ -212,7 +217,7 @@ def test_what_a_meet_supports_both_support(left: Outcome, right: Outcome, claim:
 def test_the_meet_of_votes_is_supported_by_each(left: Outcome, right: Outcome) -> None:
     """So a permit may claim the meet of its votes; it is a claim where it is at least restrict."""
     both = joined(left, right)
-    if both.mode.rank >= Mode.RESTRICT.rank:
+    if both.mode.rank >= OutcomeKind.RESTRICT.rank:
         assert supports(left, both)
         assert supports(right, both)
 
@@ -226,8 +231,8 @@ def test_support_is_transitive(high: Outcome, middle: Outcome, low: Outcome) -> 
 @given(outcomes, outcomes)
 def test_support_is_what_the_specification_says(own: Outcome, claim: Outcome) -> None:
     by_hand = (
-        claim.mode in (Mode.RESTRICT, Mode.EXECUTE)
-        and (own.mode is Mode.EXECUTE or own.mode is Mode.RESTRICT is claim.mode)
+        claim.mode in (OutcomeKind.RESTRICT, OutcomeKind.EXECUTE)
+        and (own.mode is OutcomeKind.EXECUTE or own.mode is OutcomeKind.RESTRICT is claim.mode)
         and indices_of(claim.extent.items) <= indices_of(own.extent.items)
         and indices_of(claim.extent.columns) <= indices_of(own.extent.columns)
         and {encode(o) for o in own.obligations} <= {encode(o) for o in claim.obligations}
@@ -236,7 +241,7 @@ def test_support_is_what_the_specification_says(own: Outcome, claim: Outcome) ->
 
 
 OWN = Outcome(
-    mode=Mode.RESTRICT,
+    mode=OutcomeKind.RESTRICT,
     extent=Extent(items=((0, 2),), columns=((0, 0), (2, 2))),
     obligations=(Obligation(code="a", parameters={"rows": 5}),),
 )
@@ -247,7 +252,7 @@ OWN = Outcome(
     ("changes", "supported"),
     [
         ({}, True),
-        ({"mode": Mode.EXECUTE}, False),
+        ({"mode": OutcomeKind.EXECUTE}, False),
         ({"extent": Extent(((0, 3),), ((0, 0), (2, 2)))}, False),
         ({"extent": Extent(((0, 2),), ((0, 2),))}, False),
         ({"extent": Extent(((1, 1),), ((2, 2),))}, True),
@@ -262,8 +267,8 @@ def test_a_vote_supports_no_more_than_it_says(changes: dict[str, Any], *, suppor
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("mode", [Mode.REFUSE, Mode.DEFER])
-def test_nothing_below_restrict_supports_or_is_claimed(mode: Mode) -> None:
+@pytest.mark.parametrize("mode", [OutcomeKind.REFUSE, OutcomeKind.DEFER])
+def test_nothing_below_restrict_supports_or_is_claimed(mode: OutcomeKind) -> None:
     low = Outcome(mode=mode, extent=FULL)
     assert not supports(execute(FULL), low)
     assert not supports(low, low)

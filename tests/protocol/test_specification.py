@@ -16,12 +16,12 @@ from comity.protocol.bodies.governance import ColumnName, Suite
 from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
-    Mode,
     Obligation,
     Outcome,
+    OutcomeKind,
     Parameter,
+    ParameterizedCode,
     Ranges,
-    Term,
     full_extent,
     meet,
     supports,
@@ -29,7 +29,7 @@ from comity.protocol.bodies.outcome import (
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.exchange import frames
 from comity.protocol.limits import MEMBERS_MAX
-from comity.protocol.serialization.encoding import Form, decode_value
+from comity.protocol.serialization.encoding import CanonicalStruct, decode_value
 from comity.protocol.serialization.envelope import PAYLOAD_TYPE, Header
 from comity.protocol.serialization.identifiers import (
     AssetId,
@@ -78,7 +78,7 @@ NAMED = {
     PartsPerMillion: "ppm",
     Int: "integer",
     Ranges: "ranges",
-    Mode: "mode",
+    OutcomeKind: "mode",
     Digest: "digest",
     ColumnName: "column",
     ShortText: "short text",
@@ -91,7 +91,7 @@ HEAD = "| field | type | required | meaning |\n|---|---|---|---|\n"
 # As wide as a digest, and none.
 NOT_DIGESTS = {"salt", "transport_key", "nonce"}
 # `Term` is written by its three kinds; the others have tables of their own on the pages named.
-ELSEWHERE = {Term, GovernanceState}
+ELSEWHERE = {ParameterizedCode, GovernanceState}
 
 
 def written(info: mi.Type) -> str:
@@ -132,7 +132,7 @@ def bounds(low: int | None, high: int | None) -> str:
     return f", {low:,} to {high:,}" if low else f", at most {high:,}"
 
 
-def rows_of(form: type[Form]) -> list[tuple[str, str, str]]:
+def rows_of(form: type[CanonicalStruct]) -> list[tuple[str, str, str]]:
     """Field, type and whether it is required, the required ones first as the form has them."""
     info = mi.type_info(form)
     assert isinstance(info, mi.StructType)
@@ -158,7 +158,7 @@ def tables() -> Iterator[tuple[str, str, list[tuple[str, str, str]]]]:
                 yield page, name, [(row[0], row[1], row[2]) for row in rows]
 
 
-def of_records() -> list[type[Form]]:
+def of_records() -> list[type[CanonicalStruct]]:
     """The forms of which records are made: not the bundle's, which is on its own page, and not those of nodes."""
     others = (
         frames.__name__,
@@ -174,7 +174,7 @@ def of_records() -> list[type[Form]]:
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("form", of_records(), ids=lambda form: form.__name__)
-def test_a_form_is_specified_as_it_is(form: type[Form]) -> None:
+def test_a_form_is_specified_as_it_is(form: type[CanonicalStruct]) -> None:
     found = [rows for _, name, rows in tables() if name == form.__name__]
     assert found == [rows_of(form)]
 
@@ -251,17 +251,19 @@ def test_the_example_of_a_meet_holds() -> None:
     full = full_extent(1, 5)
     obligation = Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5})
     some = Extent(items=((0, 0),), columns=((1, 2), (4, 4)))
-    left = Outcome(mode=Mode.RESTRICT, extent=some, causes=(Cause(code="quasi_identifier"),))
+    left = Outcome(mode=OutcomeKind.RESTRICT, extent=some, causes=(Cause(code="quasi_identifier"),))
     right = Outcome(
-        mode=Mode.RESTRICT, extent=full, causes=(Cause(code="small_group"),), obligations=(obligation,)
+        mode=OutcomeKind.RESTRICT, extent=full, causes=(Cause(code="small_group"),), obligations=(obligation,)
     )
     both = meet(left, right, full)
     assert both.extent == some
     assert [cause.code for cause in both.causes] == ["small_group", "quasi_identifier"]
     assert both.obligations == (obligation,)
-    time_alone = Outcome(mode=Mode.RESTRICT, extent=Extent(((0, 0),), ((1, 1),)), obligations=(obligation,))
+    time_alone = Outcome(
+        mode=OutcomeKind.RESTRICT, extent=Extent(((0, 0),), ((1, 1),)), obligations=(obligation,)
+    )
     assert supports(both, time_alone)
-    age = Outcome(mode=Mode.RESTRICT, extent=Extent(((0, 0),), ((3, 3),)), obligations=(obligation,))
-    free = Outcome(mode=Mode.RESTRICT, extent=some)
-    all_of_it = Outcome(mode=Mode.EXECUTE, extent=some, obligations=(obligation,))
+    age = Outcome(mode=OutcomeKind.RESTRICT, extent=Extent(((0, 0),), ((3, 3),)), obligations=(obligation,))
+    free = Outcome(mode=OutcomeKind.RESTRICT, extent=some)
+    all_of_it = Outcome(mode=OutcomeKind.EXECUTE, extent=some, obligations=(obligation,))
     assert [supports(both, claim) for claim in (age, free, all_of_it)] == [False, False, False]

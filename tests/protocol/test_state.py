@@ -13,7 +13,12 @@ from hypothesis import strategies as st
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Epoch, OwnerPolicy, Revocation
-from comity.protocol.decision_inputs.governance_index import ORGANIZATION, AnyRecord, State, number_key
+from comity.protocol.decision_inputs.governance_index import (
+    ORGANIZATION,
+    AnyRecord,
+    GovernanceIndex,
+    number_key,
+)
 from comity.protocol.decision_inputs.unread_records import read_brief
 from comity.protocol.serialization.body_decoding import decode_body
 from specimens import NORTH, SALT, SOUTH, T0, Pen, certificate, digest, specimens
@@ -57,7 +62,7 @@ def anybody(subject: bytes) -> set[tuple[str, bytes]]:
     return {(r.member, ORGANIZATION if r.role == "organization" else r.header.key) for r in pool()}
 
 
-QUERIES: tuple[Callable[[State], Any], ...] = (
+QUERIES: tuple[Callable[[GovernanceIndex], Any], ...] = (
     lambda state: [r.id for r in state],
     len,
     lambda state: {
@@ -74,15 +79,15 @@ QUERIES: tuple[Callable[[State], Any], ...] = (
 )
 
 
-def everything(state: State) -> Any:
+def everything(state: GovernanceIndex) -> Any:
     """All that a state answers."""
     return [query(state) for query in QUERIES]
 
 
-def unread(records: list[AnyRecord]) -> State:
+def unread(records: list[AnyRecord]) -> GovernanceIndex:
     """A state that has none of the records in memory."""
     stored = {record.id: record for record in records}
-    state = State(read=lambda ids: [state.add(stored[i]) for i in ids])
+    state = GovernanceIndex(read=lambda ids: [state.add(stored[i]) for i in ids])
     for record in stored.values():
         state.unread.add(record.id, read_brief(record.record.header_bytes))
     return state
@@ -90,7 +95,7 @@ def unread(records: list[AnyRecord]) -> State:
 
 @given(arrivals)
 def test_each_query_reads_the_records_that_it_needs(arrived: list[AnyRecord]) -> None:
-    assert [query(unread(arrived)) for query in QUERIES] == everything(State(arrived))
+    assert [query(unread(arrived)) for query in QUERIES] == everything(GovernanceIndex(arrived))
 
 
 @pytest.mark.slow
@@ -98,13 +103,13 @@ def test_each_query_reads_the_records_that_it_needs(arrived: list[AnyRecord]) ->
 def test_arrival_order_and_repetition_do_not_matter(arrived: list[AnyRecord], dice: Any) -> None:
     shuffled = arrived + arrived[:5]
     dice.shuffle(shuffled)
-    assert everything(State(arrived)) == everything(State(shuffled))
+    assert everything(GovernanceIndex(arrived)) == everything(GovernanceIndex(shuffled))
 
 
 @pytest.mark.slow
 @given(arrivals, arrivals)
 def test_two_holdings_that_exchange_everything_agree(left: list[AnyRecord], right: list[AnyRecord]) -> None:
-    one, other = State(left), State(right)
+    one, other = GovernanceIndex(left), GovernanceIndex(right)
     for record in right:
         one.add(record)
     for record in left:
@@ -115,7 +120,7 @@ def test_two_holdings_that_exchange_everything_agree(left: list[AnyRecord], righ
 @pytest.mark.slow
 @given(arrivals)
 def test_the_answers_are_those_of_the_plain_set(arrived: list[AnyRecord]) -> None:
-    state, held = State(arrived), {r.id: r for r in arrived}
+    state, held = GovernanceIndex(arrived), {r.id: r for r in arrived}
     assert {r.id for r in state.adverse_about(SUBJECTS, anybody)} == {
         i for i, r in held.items() if r.is_adverse() and set(r.header.subject) & set(SUBJECTS)
     }
@@ -134,13 +139,13 @@ def test_the_answers_are_those_of_the_plain_set(arrived: list[AnyRecord]) -> Non
 
 
 def test_a_record_is_new_once() -> None:
-    state = State()
+    state = GovernanceIndex()
     assert [state.add(pool()[0]), state.add(pool()[0])] == [True, False]
 
 
 def test_equal_numbers_are_rivals_only_under_one_key() -> None:
     policies = [r for r in pool() if r.header.kind == "owner_policy" and r.member == NORTH]
-    state = State(pool())
+    state = GovernanceIndex(pool())
     assert [len(state.rivals(r)) for r in policies] == [1, 1, 0]
     assert [len(state.successors(r)) for r in policies] == [1, 1, 0]
 
@@ -148,4 +153,4 @@ def test_equal_numbers_are_rivals_only_under_one_key() -> None:
 def test_what_has_no_name_has_no_rivals() -> None:
     revocations = [r for r in pool() if r.header.kind == "revocation"]
     assert all(number_key(r) is None for r in revocations)
-    assert all(State(pool()).rivals(r) == () for r in revocations)
+    assert all(GovernanceIndex(pool()).rivals(r) == () for r in revocations)

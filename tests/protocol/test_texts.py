@@ -13,7 +13,7 @@ import pytest
 from comity.protocol.bodies.execution import Partition
 from comity.protocol.bodies.governance import ColumnName
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import SHOWN, ShortText
 from strategies import forms
 
@@ -82,7 +82,7 @@ def test_every_text_of_every_form_is_one_that_can_be_shown() -> None:
     for form in forms():
         info = mi.type_info(form)
         assert isinstance(info, mi.StructType)
-        assert issubclass(form, Form)
+        assert issubclass(form, CanonicalStruct)
         for field in info.fields:
             look(field.type, f"{form.__name__}.{field.name}")
     assert bare == LONG

@@ -22,9 +22,9 @@ from nacl.signing import SigningKey
 
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.peers import peers_from
-from comity.node.core.service import Service
+from comity.node.core.service import CoalitionService
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
@@ -75,7 +75,7 @@ class Meeting:
         north.node = north.node_author("n2", self.certificates[0])
         self.automation = north.credential("automation/two", kind="automation", held_by="node/n2")
         self.clock = TrioClock()
-        identity = Identity(NORTH, f"spiffe://{NORTH}/node/n2", north.node)
+        identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n2", north.node)
         self.store = MemoryStore(b"incarnation of north")
         self.core = CoalitionCore(
             identity,
@@ -89,7 +89,7 @@ class Meeting:
         self.core.admit((*self.world.common, *self.certificates, self.automation))
         self.core.store.put([self.world.genesis])
         self.core.drain()
-        self.service = Service(self.core, Inline())
+        self.service = CoalitionService(self.core, Inline())
         self.transport = Libp2pTransport(
             NORTH_SEED, ("/ip4/127.0.0.1/tcp/0",), self.service.handle_request, Random(1)
         )

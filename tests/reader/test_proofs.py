@@ -15,16 +15,16 @@ import msgspec.inspect as mi
 import pytest
 from msgspec.structs import replace
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import SigningKey
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import read_home_contents
 from comity.protocol.exchange.bundle import decode_bundle
-from comity.protocol.pooling.aggregates import Answer, Cause, Number, Whole
-from comity.protocol.pooling.files import FiguresFile, read_proof
-from comity.protocol.pooling.merging import Pooled, pool_answers
+from comity.protocol.pooling.aggregates import InexactCause, Number, SiteResponse, WholeNumber
+from comity.protocol.pooling.files import AggregatesFile, read_proof
+from comity.protocol.pooling.merging import PooledResult, pool_answers
 from comity.protocol.pooling.response_validation import decode_answer_file
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
 from pooling import TOTAL, offer, roots, study, terms, visits
@@ -36,8 +36,12 @@ with pytest.MonkeyPatch.context() as patch:
     proofs: Any = import_module("reader_proofs")
 
 pytestmark = pytest.mark.xdist_group("pooled_proofs")
-NAMED_TYPES = {"whole": mi.type_info(Whole), "number": mi.type_info(Number), "cause": mi.type_info(Cause)}
-TERMS = Terms(
+NAMED_TYPES = {
+    "whole": mi.type_info(WholeNumber),
+    "number": mi.type_info(Number),
+    "cause": mi.type_info(InexactCause),
+}
+TERMS = TableTerms(
     name="visits",
     columns=(
         Column("key", "decimal", key=True, places=1),
@@ -94,16 +98,16 @@ def describe_struct(info: mi.StructType, schema: dict[str, Any]) -> str:
 
 def test_specified_schema_matches_the_code():
     schema = {}
-    for root in (Answer, Pooled):
+    for root in (SiteResponse, PooledResult):
         describe_type(mi.type_info(root), schema)
     assert schema == proofs.SCHEMA
     for name in ("whole", "number"):
         assert f"| {name} | matches `{NAMED_TYPES[name].pattern[1:-2]}`" in proofs.PAGE
-    causes = " or ".join(f'`"{cause}"`' for cause in sorted(get_args(Cause)))
+    causes = " or ".join(f'`"{cause}"`' for cause in sorted(get_args(InexactCause)))
     assert f"| cause | {causes} |" in proofs.PAGE
 
 
-def merge_with_both(table: Terms, answers: dict[str, Any], missing: list[str]) -> bytes:
+def merge_with_both(table: TableTerms, answers: dict[str, Any], missing: list[str]) -> bytes:
     decoded = {site: decode_answer_file(json.dumps(answer).encode()) for site, answer in answers.items()}
     result = msgspec.json.encode(pool_answers(table, decoded, missing))
     assert result == proofs.encode_json(proofs.merge(msgspec.to_builtins(table), answers, missing))
@@ -117,7 +121,7 @@ def test_specified_example_has_the_hashed_bytes():
 
 def generate_cells(random: Random) -> list[dict[str, Any]]:
     def generate_count():
-        high, cause = random.choice(["7", "07", "12", None]), random.choice(get_args(Cause))
+        high, cause = random.choice(["7", "07", "12", None]), random.choice(get_args(InexactCause))
         return {"type": "count", "low": "7", "high": high, "cause": cause}
 
     def maybe_withhold(cell, *causes):
@@ -238,10 +242,12 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
     body = replace(
         body,
         inputs=tuple(version for version in body.inputs if records[version].header.member != SOUTH),
-        content=replace(body.content, digest=FiguresFile(msgspec.json.encode(result), proof.salt).digest),
+        content=replace(body.content, digest=AggregatesFile(msgspec.json.encode(result), proof.salt).digest),
     )
-    key = SigningKey.from_seed(read_home_contents(Home(asker.home)).node_seed)
-    author = Author(INSTITUTE, key, bytes(32), coalition=header.coalition, authority=header.authority)
+    key = SigningKey.from_seed(read_home_contents(NodeDirectory(asker.home)).node_seed)
+    author = SigningIdentity(
+        INSTITUTE, key, bytes(32), coalition=header.coalition, authority=header.authority
+    )
     new = author.write(
         "actuation", body, header.at, subject=header.subject, outcome="promoted", governance=header.governance
     )

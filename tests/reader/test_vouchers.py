@@ -14,7 +14,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Word
+from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, VoucherSignature
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import VOUCHER_S
 from comity.protocol.serialization.body_decoding import decode_body
@@ -73,7 +73,7 @@ class Story:
         for member in (self.region[name] for name in SIGNERS):
             body, subject = Observation(NO_SALT, "vouched"), (statement.digest(),)
             said = member.node.write("observation", body, START, subject=subject, outcome="observed")
-            words.append(Word(said.encoded(), member.certificate.encoded()))
+            words.append(VoucherSignature(said.encoded(), member.certificate.encoded()))
         return {"statement": statement, "words": tuple(words)}
 
     def forged_epoch(self):
@@ -81,7 +81,7 @@ class Story:
         last = self.region[NORTH].holdings.epoch.verified.record
         epoch = successor(self.region, START - 5, after=last, signers=(NORTH,))
         said = self.upper[NORTH].node.write(
-            "recognised_epoch", RecognisedEpoch(NO_SALT, epoch.encoded()), START
+            "recognised_epoch", RecognizedEpoch(NO_SALT, epoch.encoded()), START
         )
         self.upper.tell(said)
         return self.signed(epoch=epoch.id) | {"epochs": (*self.body.epochs, said.id)}

@@ -28,7 +28,7 @@ from agents import Holder
 from comity import step
 from comity.node.clock import SystemClock
 from comity.node.core.own_log import controls
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import build_core, read_home_contents
 from comity.node.store.queries import Store
 from comity.node.store.tables import SCHEMA
@@ -86,7 +86,7 @@ class Study:
     @asynccontextmanager
     async def running(self, *names: str) -> AsyncGenerator[None]:
         """The nodes of these homes."""
-        homes = {f"{name}.example": Home(self.folder / name) for name in names}
+        homes = {f"{name}.example": NodeDirectory(self.folder / name) for name in names}
         async with inhabited(homes):
             yield
 
@@ -196,7 +196,7 @@ def test_stores_are_read_as_they_are_and_upgraded_by_opening(study: Study) -> No
 
 @pytest.mark.parametrize("study", [FIRST, SECOND, THIRD], indirect=True)
 def test_a_store_begins_its_log_with_its_records_also_after_an_interruption(study: Study) -> None:
-    home = Home(study.folder / "clinic")
+    home = NodeDirectory(study.folder / "clinic")
     own = [
         each for (each,) in sql(home.store, "SELECT id FROM records WHERE own_index IS NOT NULL ORDER BY row")
     ]

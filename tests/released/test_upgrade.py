@@ -12,25 +12,25 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine import engine_id, vectors_digest
 from comity.attestation.logs.origins import origin_of
 from comity.node.client import (
     STARTED_TOGETHER_MAX,
-    ActuationForm,
-    InputForm,
+    InputSpec,
+    MaterializationRequest,
     NodeClient,
     NodeError,
-    OutputForm,
-    StartForm,
-    StepForm,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
 )
 from comity.node.client.audit_client import AuditClient
-from comity.node.client.subject_index import Subjects
+from comity.node.client.subject_index import SubjectSet
 from comity.node.clock import SystemClock
 from comity.node.core.cosigning import answer_cosign, proofs_of_two_histories
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import build_core, read_home_contents
 from comity.node.store.queries import Store
 from comity.protocol.editions import BOUNDS, Edition
@@ -75,10 +75,10 @@ class Released(Organization):
         )
 
 
-def many(count: int, run: str) -> StepForm:
+def many(count: int, run: str) -> StepRequest:
     """A step that makes many assets."""
-    outputs = [OutputForm(f"plain/{n}", media_type="text/csv") for n in range(count)]
-    return StepForm(
+    outputs = [OutputSpec(f"plain/{n}", media_type="text/csv") for n in range(count)]
+    return StepRequest(
         "dagster",
         run,
         "many",
@@ -93,16 +93,16 @@ def many(count: int, run: str) -> StepForm:
 
 def make_partitions(client: NodeClient, keys: list[str]) -> None:
     """Make partitions of one asset in one step."""
-    outputs = [OutputForm("plain/days", key, media_type="text/csv") for key in keys]
+    outputs = [OutputSpec("plain/days", key, media_type="text/csv") for key in keys]
     answer = client.submit_step(dataclasses.replace(many(0, keys[0]), outputs=outputs))
     assert answer.outcome == "execute", answer
     asset = answer.outputs[0].asset
     while keys:
         first, *also = keys[:STARTED_TOGETHER_MAX]
-        begun = client.start(StartForm(answer.intent, asset, first, also=also))
+        begun = client.start(StartRequest(answer.intent, asset, first, also=also))
         starts = [begun.start, *(each.start for each in begun.also)]
         form, *others = [
-            ActuationForm(answer.intent, start, asset, DIGEST, 1, "text/csv", key)
+            MaterializationRequest(answer.intent, start, asset, DIGEST, 1, "text/csv", key)
             for start, key in zip(starts, keys, strict=False)
         ]
         made = client.actuate(dataclasses.replace(form, also=others))
@@ -115,10 +115,10 @@ def make_from_partitions(by: Organization, count: int) -> None:
     keys, began = [f"day-{number}" for number in range(count)], time.monotonic()
     for position in range(0, count, 500):
         make_partitions(client, keys[position : position + 500])
-    read = [InputForm("plain/days", key) for key in keys]
+    read = [InputSpec("plain/days", key) for key in keys]
     for run in ("first", "second"):
         made = time.monotonic()
-        outputs = [OutputForm(f"plain/{run}", media_type="text/csv")]
+        outputs = [OutputSpec(f"plain/{run}", media_type="text/csv")]
         form = dataclasses.replace(many(0, run), outputs=outputs, inputs=read, wait_s=300)
         answer = client.submit_step(form)
         assert answer.outcome == "execute", answer
@@ -131,7 +131,7 @@ def make_from_partitions(by: Organization, count: int) -> None:
 
 def read_an_indexed_version(new: Organization, old: Organization) -> None:
     """The release takes a record that names an index of subjects as an input, and judges the new node's votes alike."""
-    new.make(new.step("plain/decisions"), Subjects("id", ["4711"]))
+    new.make(new.step("plain/decisions"), SubjectSet("id", ["4711"]))
     assert len(new.comity("why", "--subject", "4711")["decisions"]) == 1
     old.make(old.step("plain/letters", f"{new.member}/plain/decisions"))
     bundle = old.home.parent / "letters.bundle"
@@ -148,8 +148,8 @@ def read_an_indexed_version(new: Organization, old: Organization) -> None:
 
 def prove_two_histories(by: Organization, against: Organization) -> bytes:
     """Show a node that does not run two histories with the key of another member. Returns the id of its proof."""
-    home, other = Home(by.home), read_home_contents(Home(against.home))
-    author = Author(against.member, SigningKey.from_seed(other.node_seed), bytes(32))
+    home, other = NodeDirectory(by.home), read_home_contents(NodeDirectory(against.home))
+    author = SigningIdentity(against.member, SigningKey.from_seed(other.node_seed), bytes(32))
     with closing(Store(home.store)) as store:
         core = build_core(read_home_contents(home), store, SystemClock())
         origin = origin_of(against.member, core.coalition, author.signer.public, 1)
@@ -168,7 +168,9 @@ def bear_with_logs(new: Organization, old: Organization, proof: bytes) -> None:
         problems[f"{old.member}/node/n1"]
         == "the witness runs a version of Comity that does not support cosigning"
     )
-    assert sql(Home(old.home).store, "SELECT arrival IS NOT NULL FROM records WHERE id = ?", proof) == [(1,)]
+    assert sql(
+        NodeDirectory(old.home).store, "SELECT arrival IS NOT NULL FROM records WHERE id = ?", proof
+    ) == [(1,)]
     assert all(each["counted"] for each in old.comity("node", "status")["members"])
     lines = [json.loads(line) for line in old.log.read_text().splitlines()]
     assert [each for each in lines if each["level"] == "error"] == []

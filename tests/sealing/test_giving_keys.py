@@ -10,8 +10,8 @@ import pytest
 import comity
 from comity.node.access_checks import condition_table as clearance
 from comity.node.access_checks.request import Remedy, UnmetCondition
-from comity.node.client import ActuationForm, NodeError, StartForm, TermForm
-from comity.node.client.key_transport import KeysForm, Recipient, Unwrapper
+from comity.node.client import CodedReason, MaterializationRequest, NodeError, StartRequest
+from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
 from comity.node.intents.execution import sealing_keys
 from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.decision_inputs.editions import Edition
@@ -64,16 +64,18 @@ def test_a_permit_gets_its_own_inputs_and_nothing_after_an_adverse_record(here, 
     assert refusal(asked) == ""
     assert len(north.records("study", "share_release")) == 1
     assert "does not list the requested version" in refusal(asked, versions=(bytes.fromhex(old),))
-    assert "was not signed by the node" in refusal(asked, recipient=Unwrapper().public)
+    assert "was not signed by the node" in refusal(asked, recipient=KeyUnwrapper().public)
     assert "has no valid permit" in refusal(asked, permit=bytes(32))
     assert keys_for(institute, institute.step("pooled")) == {}
     with pytest.raises(NodeError, match=f"Only {NORTH} can run checks"):
-        institute.bridge.keys(KeysForm(Recipient(Unwrapper().public), to_check=asked[0][0].versions[0].hex()))
+        institute.bridge.keys(
+            KeysRequest(Recipient(KeyUnwrapper().public), to_check=asked[0][0].versions[0].hex())
+        )
 
     # The writer's own step cannot record a version under the seal of another.
-    answer, own = north.step("released"), Unwrapper()
-    started = north.bridge.start(StartForm(answer.intent, "released", recipient=Recipient(own.public)))
-    form = ActuationForm(answer.intent, started.start, "released", "0" * 64, 1, "text/csv")
+    answer, own = north.step("released"), KeyUnwrapper()
+    started = north.bridge.start(StartRequest(answer.intent, "released", recipient=Recipient(own.public)))
+    form = MaterializationRequest(answer.intent, started.start, "released", "0" * 64, 1, "text/csv")
     for seal, code in ((next(iter(got)).seal, "form_invalid"), (b"", "store_not_sealing")):
         with pytest.raises(NodeError) as raised:
             north.bridge.actuate(replace(form, seal=seal))
@@ -151,9 +153,9 @@ def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, a
     def first_has_lapsed(request):
         for core, _, permit in request.permits if request.use == "own_key" else ():
             lapsed.update(() if lapsed else [permit.id])
-            yield from [UnmetCondition(TermForm("permit_expired"), core)] * (permit.id in lapsed)
+            yield from [UnmetCondition(CodedReason("permit_expired"), core)] * (permit.id in lapsed)
 
-    row = clearance.Row(first_has_lapsed, Remedy.NEW_DECISION, {})
+    row = clearance.ConditionRow(first_has_lapsed, Remedy.NEW_DECISION, {})
     monkeypatch.setattr(clearance, "TABLE", (row, *clearance.TABLE))
     inputs = [comity.Asset(RELEASED, partition=each) for each in names]
     with comity.step(inputs=inputs, outputs=["pooled"], **study.of(study.institute)) as step:

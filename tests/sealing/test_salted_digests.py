@@ -17,16 +17,16 @@ import command_line
 from agents import Holder, agent
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import (
-    ActuationForm,
-    DiscardForm,
+    DiscardRequest,
+    MaterializationRequest,
     NodeError,
-    ReadAnswer,
-    ReadForm,
-    ReleaseForm,
-    StartForm,
+    ReadRequest,
+    ReadResponse,
+    ReleaseRequest,
+    StartRequest,
 )
 from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sealing import ENDING, MAGIC
 from comity.protocol.exchange.sidecar import salt_in
@@ -77,7 +77,9 @@ def officer_of(member):
 
 def contents(member, coalition="study"):
     bodies = map(decode_body, member.records(coalition, "actuation"))
-    return [(body.asset.partition("/")[2], body) for body in bodies if isinstance(body, Actuation)]
+    return [
+        (body.asset.partition("/")[2], body) for body in bodies if isinstance(body, MaterializationRecord)
+    ]
 
 
 def seen(study, version: str) -> None:
@@ -119,7 +121,7 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
     officer("decline", "released", "--version", versions[0], "--reason", "too detailed")
     assert "not salted" not in (shown := officer("show", versions[1]))
     assert "totals" not in shown
-    lacks = north.bridge.releasable(ReleaseForm(versions[2], institute.name)).causes
+    lacks = north.bridge.releasable(ReleaseRequest(versions[2], institute.name)).causes
     assert "approval from an officer" in lacks[0].message
     assert "Showing 3 of 3 rows" in shown
     institute.step("pooled", RELEASED)
@@ -287,20 +289,20 @@ def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
     study = sealed_study(here, WAITS)
     north, guess = study.north, b"patients\n35\n"
     answer = north.step("released")
-    start = north.bridge.start(StartForm(answer.intent, "released", copies=True)).start
+    start = north.bridge.start(StartRequest(answer.intent, "released", copies=True)).start
     content = (answer.intent, start, "released", hashlib.sha256(guess).hexdigest(), len(guess), "text/csv")
     with pytest.raises(NodeError, match="its digest is not salted") as raised:
-        north.bridge.actuate(ActuationForm(*content))
+        north.bridge.actuate(MaterializationRequest(*content))
     assert raised.value.code == "salt_needed"
-    north.bridge.discard(DiscardForm(*content, []))
+    north.bridge.discard(DiscardRequest(*content, []))
     assert [body.content.salted for _, body in contents(north)] == [True]
     assert confirming(guess, here.place) == []
 
     study.release()
     made = north.version("released")
-    form = ReadForm("", "released", made["digest"], made["size"])
+    form = ReadRequest("", "released", made["digest"], made["size"])
     assert north.bridge.read(form).admitted
-    assert [cause.code for cause in north.bridge._post("/v1/reads", form, ReadAnswer).causes] == [
+    assert [cause.code for cause in north.bridge._post("/v1/reads", form, ReadResponse).causes] == [
         "salt_needed"
     ]
 

@@ -16,7 +16,7 @@ import msgpack
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from comity.protocol.exchange.sealing import MAGIC, Heading, salt_of, secret_id
+from comity.protocol.exchange.sealing import MAGIC, SealedFileHeader, salt_of, secret_id
 from comity.steps.storage.disk import sealed_files
 from comity.steps.storage.disk.sealed_files import PART_BYTES, decrypted, sealed_in, sealing
 from comity.steps.storage.interfaces import FileError
@@ -28,7 +28,7 @@ STORED = (
     "BA=="
 )
 SECRET, PATH = bytes(range(32)), Path("file")
-HEADING = Heading("north.example/released", secret_id(SECRET) + salt_of(bytes(32), "2026"), "2026")
+HEADING = SealedFileHeader("north.example/released", secret_id(SECRET) + salt_of(bytes(32), "2026"), "2026")
 KEY = HEADING.key(SECRET)
 CHUNK = 16_384
 
@@ -127,4 +127,4 @@ def test_a_file_beyond_the_limit_is_neither_written_nor_opened(monkeypatch):
     with pytest.raises(FileError, match="Partition the asset"):
         file.opened(KEY)
     with pytest.raises(FileError, match="Partition the asset"):
-        sealed_files.Plaintext(PATH).write(b"rows")
+        sealed_files.PlaintextBuffer(PATH).write(b"rows")

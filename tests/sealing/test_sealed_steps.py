@@ -226,14 +226,16 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
     before = files(own)
     assert north.comity("key", "seal", own)["changed"] == 0
     here.change("study", [north, study.institute], SEALED)
-    copy_now = comity.node.client.ReleaseForm(north.version("released")["actuation"], INSTITUTE, copying=True)
+    copy_now = comity.node.client.ReleaseRequest(
+        north.version("released")["actuation"], INSTITUTE, copying=True
+    )
     assert [each.code for each in north.bridge.releasable(copy_now).causes] == ["copy_not_sealed"]
 
     with monkeypatch.context() as killed, pytest.raises(KeyboardInterrupt):  # noqa: PT012
         killed.setattr(
             sealing_in_place.os.path, "samestat", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt)
         )
-        sealing_in_place.Sealer(north.reader(), NORTH, bytes(32)).seal(str(own), lambda *_: None)
+        sealing_in_place.InPlaceSealer(north.reader(), NORTH, bytes(32)).seal(str(own), lambda *_: None)
     assert files(own) == before
     assert [north.comity("key", "seal", each)["changed"] for each in (own, study.shared, own)] == [2, 1, 0]
     assert in_clear(here.place) == []

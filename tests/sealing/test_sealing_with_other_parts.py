@@ -17,9 +17,9 @@ import comity
 import command_line
 from agents import agent, serving
 from comity.node.client import NodeError
-from comity.node.client.key_transport import KeysForm, Recipient, Unwrapper
+from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sealing import MAGIC
@@ -49,7 +49,7 @@ def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys
     study = Study(here, serving(here, NORTH), here.member(INSTITUTE))
     north, institute, ours = study.north, study.institute, study.of(study.north)
     # Gossip may or may not tell the clinic of the institute's versions.
-    file = Home(institute.home).config
+    file = NodeDirectory(institute.home).config
     write_config(file, replace(read_config(file), gossip=False), replace=True)
     here.found("home", [north], 'sealed = ["health"]\n' + policy({"*/**": "health"}), WITHDRAWALS)
     here.found("study", [north, institute], IN_STUDY)
@@ -64,11 +64,11 @@ def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys
     assert (study.shared / f"{RELEASED}.parquet").read_bytes().startswith(MAGIC)
     assert in_clear(here.place) == []
     # A later request for `pooled` would bring its version to the clinic.
-    permitted, check = institute.step("pooled", RELEASED), Recipient(Unwrapper().public)
+    permitted, check = institute.step("pooled", RELEASED), Recipient(KeyUnwrapper().public)
     assert study.pool().equals(table())
     assert {role for _, role, _ in study.holders()} == {"write", "permit"}
     assert keys_for(institute, permitted)
-    assert north.bridge.keys(KeysForm(check, to_check=version)).wrapped
+    assert north.bridge.keys(KeysRequest(check, to_check=version)).wrapped
 
     one = agent(north, "--read", "**", "--coalition", "home")
     assert (MARKER,) in one.rows("SELECT name FROM cohort")
@@ -79,7 +79,7 @@ def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys
     with pytest.raises(NodeError):
         keys_for(institute, permitted)
     with pytest.raises(NodeError, match="out of date"):
-        north.bridge.keys(KeysForm(check, to_check=version))
+        north.bridge.keys(KeysRequest(check, to_check=version))
     ours["store"].copy_approved(north.bridge)
     assert not (study.shared / f"{RELEASED}.parquet").exists()
     assert len(north.comity("node", "prune", "--out-of-date", north.home / "data", "--yes")["versions"]) == 2
@@ -165,7 +165,7 @@ def test_a_rollback_a_preview_a_worker_and_a_large_table_stay_sealed(here, monke
     for kind in (pd.DataFrame, pl.DataFrame, pa.Table, duckdb.DuckDBPyRelation):
         assert len(read("drafts/large", kind)) == len(large)
 
-    file = Home(north.home).config
+    file = NodeDirectory(north.home).config
     write_config(
         file, replace(read_config(file), workers_listen=f"127.0.0.1:{free_ports(1)[0]}"), replace=True
     )

@@ -11,10 +11,10 @@ from agents import Holder
 from audited import rows_of
 from comity.attestation.state_machines.releases import APPROVALS_NAMED_MAX, is_through_node, version_agreement
 from comity.node.api.context import in_turns
-from comity.node.core.service import Service
-from comity.node.node_dir.node_directory import Home
+from comity.node.core.service import CoalitionService
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
-from comity.node.web_ui.overview import Overview
+from comity.node.web_ui.overview import OverviewBuilder
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity as command
 from houses import hand_of
@@ -44,7 +44,7 @@ def report(study, name, *words):
 @pytest.fixture
 def exits(here, monkeypatch):
     """Returns the recipients of copies on the clinic's first page."""
-    begin, services = Service.__init__, {}
+    begin, services = CoalitionService.__init__, {}
 
     def begun(service, core, runner):
         begin(service, core, runner)
@@ -53,11 +53,11 @@ def exits(here, monkeypatch):
     def listed():
         service = services[NORTH]
         answer = trio.from_thread.run(
-            in_turns, service, Overview().read(service.core), trio_token=here._token
+            in_turns, service, OverviewBuilder().read(service.core), trio_token=here._token
         )
         return [way["to"] for way in answer["left"] if way["how"] == "copy"]
 
-    monkeypatch.setattr(Service, "__init__", begun)
+    monkeypatch.setattr(CoalitionService, "__init__", begun)
     return listed
 
 
@@ -151,7 +151,7 @@ def sign_approvals(study, row, count):
     held = Holder.new(study.north, "person").issue(
         "--class", "officer", "--action", "approve", "--asset", "*/**"
     )
-    hand = hand_of(Home(study.north.home).coalitions()[0])
+    hand = hand_of(NodeDirectory(study.north.home).coalitions()[0])
     author = hand.holder(held.key, hand.credential(held.credential))
     version, digest = bytes.fromhex(row["version"]), bytes.fromhex(row["digest"])
     for number in range(count):

@@ -10,7 +10,7 @@ import pytest
 
 import comity
 import pooling
-from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseRequest
 from scripted import copy, files, make
 from sealed_study import CLEAR, MARKER, RELEASED, SEALED, table
 from shared_study import shared_study
@@ -44,7 +44,9 @@ def try_read(study, member, asset=FORWARDED):
 
 
 def list_obstacles(study, version, member=SOUTH):
-    return [cause.message for cause in study.institute.bridge.releasable(ReleaseForm(version, member)).causes]
+    return [
+        cause.message for cause in study.institute.bridge.releasable(ReleaseRequest(version, member)).causes
+    ]
 
 
 @pytest.mark.parametrize(

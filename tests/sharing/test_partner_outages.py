@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import govern, partner_assets
-from comity.node.client import CheckForm
+from comity.node.client import CheckRequest
 from dagster_runs import failure
 from sealed_study import CLEAR, RELEASED, table
 from shared_study import shared_study
@@ -48,7 +48,7 @@ def wait_until_unavailable(study):
 @pytest.mark.quick
 def test_failed_check(here):
     study = shared_study(here)
-    study.north.bridge.check(CheckForm("released", study.release(), "positive", passed=False))
+    study.north.bridge.check(CheckRequest("released", study.release(), "positive", passed=False))
     assert "observation_failed" in wait_until_unavailable(study)
     assert "positive" in run_project(study)
     assert study.institute.bridge.partner_assets() == []

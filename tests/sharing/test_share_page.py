@@ -14,7 +14,7 @@ import dagster as dg
 import pandas as pd
 import pytest
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity_process import DEVNULL, PIPE, ComityProcess
 from houses import card_of, environment, short_folder
 from ports import free_ports
@@ -68,7 +68,7 @@ def test_nine_commands_lead_to_a_verified_read(monkeypatch):
             subprocess.run([sys.executable, "step.py"], cwd=place / who, env=variables(who), check=True)
 
         def trusting(other):
-            key = card_of(Home(place / other / "home")).organization_key.value.hex()
+            key = card_of(NodeDirectory(place / other / "home")).organization_key.value.hex()
             return f"--expect-key {key} --automation data-steward --json"
 
         for who, address in (("institute", f"127.0.0.1:{free_ports(1)[0]}"), ("clinic", "none")):

@@ -9,12 +9,12 @@ from random import Random
 
 import pytest
 
-from comity.node.client.problems import Refused
-from comity.node.node_dir.shared_files import UNRECORDED_S, SharedFiles, Upload, Wanted
+from comity.node.client.problems import RequestRefusedError
+from comity.node.node_dir.shared_files import UNRECORDED_S, RetainedFiles, SharedFileStore, Upload
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.file_ranges import FileRange, split_answer
+from comity.protocol.exchange.file_ranges import FileRangeHeader, split_answer
 from comity.protocol.exchange.frames import ProblemFrame
-from comity.protocol.exchange.sealing import ENDING, Heading, salt_of
+from comity.protocol.exchange.sealing import ENDING, SealedFileHeader, salt_of
 from comity.protocol.limits import FILE_RANGE_BYTES
 
 ASSET, DATA = "north.example/released", b"0123456789"
@@ -30,34 +30,34 @@ def names(files):
 
 
 def test_a_repeated_part_changes_nothing_and_a_gap_or_another_digest_is_refused(tmp_path):
-    files = SharedFiles(tmp_path / "shared", 2 * len(DATA))
+    files = SharedFileStore(tmp_path / "shared", 2 * len(DATA))
     for offset, part, digest in ((0, DATA[:4], ""), (0, DATA[:4], ""), *[(4, DATA[4:], DIGEST)] * 2):
         files.add_part(upload(), offset, part, digest)
     assert (files.folder_of(ASSET, "") / f"1-{DIGEST}").read_bytes() == DATA
-    with pytest.raises(Refused, match="earlier parts of the upload are missing"):
+    with pytest.raises(RequestRefusedError, match="earlier parts of the upload are missing"):
         files.add_part(upload(2), 4, DATA[4:], DIGEST)
-    with pytest.raises(Refused, match="digest doesn't match"):
+    with pytest.raises(RequestRefusedError, match="digest doesn't match"):
         files.add_part(upload(2), 0, DATA[::-1], DIGEST)
     files.add_part(upload(2), 0, DATA, DIGEST)
     assert names(files) == [f"1-{DIGEST}", f"2-{DIGEST}"]
 
 
 def test_only_the_seal_of_its_start_makes_a_file_sealed(tmp_path):
-    files = SharedFiles(tmp_path / "shared", 10_000)
-    heading = Heading(ASSET, bytes(8) + salt_of(bytes(32), ""))
+    files = SharedFileStore(tmp_path / "shared", 10_000)
+    heading = SealedFileHeader(ASSET, bytes(8) + salt_of(bytes(32), ""))
     sealed = heading.written() + b"ciphertext" + ENDING.pack(bytes.fromhex(DIGEST), len(DATA))
-    with pytest.raises(Refused, match="digest doesn't match"):
+    with pytest.raises(RequestRefusedError, match="digest doesn't match"):
         files.add_part(upload(start=b"\x01" * 32), 0, sealed, DIGEST)
     files.add_part(upload(), 0, sealed, DIGEST)
     assert names(files) == [f"1-{DIGEST}.sealed"]
 
 
 def test_a_file_without_a_record_gives_way_to_a_retry_and_goes_after_a_day(tmp_path):
-    files = SharedFiles(tmp_path / "shared", len(DATA))
+    files = SharedFileStore(tmp_path / "shared", len(DATA))
     files.add_part(upload(start=b"\x01" * 32), 0, DATA)
-    files = SharedFiles(tmp_path / "shared", len(DATA))
+    files = SharedFileStore(tmp_path / "shared", len(DATA))
     files.add_part(upload(), 0, DATA, DIGEST)
-    wanted = Wanted(files.folder_of(ASSET, ""))
+    wanted = RetainedFiles(files.folder_of(ASSET, ""))
     files.keep_only(wanted)
     (path,) = wanted.folder.iterdir()
     os.utime(path, (0, path.stat().st_mtime - UNRECORDED_S - 1))
@@ -66,14 +66,14 @@ def test_a_file_without_a_record_gives_way_to_a_retry_and_goes_after_a_day(tmp_p
 
 
 def test_an_answer_has_exactly_the_bytes_that_it_announces():
-    whole = FileRange((4, 6)).heading() + DATA[1:]
+    whole = FileRangeHeader((4, 6)).heading() + DATA[1:]
     assert split_answer(whole, 1)[1] == DATA[1:]
     for answer, offset in (
         (whole, 0),
         (whole + b"x", 1),
-        (FileRange().heading(), 0),
-        (FileRange((1,), ProblemFrame("no_answer")).heading() + b"x", 0),
-        (FileRange((1, FILE_RANGE_BYTES)).heading() + bytes(FILE_RANGE_BYTES), 0),
+        (FileRangeHeader().heading(), 0),
+        (FileRangeHeader((1,), ProblemFrame("no_answer")).heading() + b"x", 0),
+        (FileRangeHeader((1, FILE_RANGE_BYTES)).heading() + bytes(FILE_RANGE_BYTES), 0),
     ):
         with pytest.raises(DecodeError):
             split_answer(answer, offset)

@@ -12,11 +12,11 @@ import pytest
 import comity
 from agents import configure
 from comity.node.client import NodeError, share_client
-from comity.node.client.share_schemas import RangeForm
-from comity.node.core.service import Service
+from comity.node.client.share_schemas import FetchRangeRequest
+from comity.node.core.service import CoalitionService
 from comity.node.intents.execution import fetches, materializations
 from comity.protocol.bodies.execution import ShareRelease
-from comity.protocol.exchange.file_ranges import AskFiles
+from comity.protocol.exchange.file_ranges import FileRangeRequest
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.steps.lifecycle import fetching
 from moved_clock import MovedClock
@@ -120,17 +120,17 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
         comity.step(inputs=[RELEASED], **study.of(study.institute)).__enter__()
     permitted = study.institute.step("pooled", RELEASED)
     with pytest.raises(NodeError, match="does not list the requested version"):
-        share_client.fetch(study.institute.bridge, RangeForm(permitted.intent, [version, other]))
+        share_client.fetch(study.institute.bridge, FetchRangeRequest(permitted.intent, [version, other]))
 
     # Another member's node names the institute's permit.
     own, request = south.step("pooled", RELEASED), fetches.file_request
     study.north.comity("share", "released", "--to", SOUTH)
-    share_client.fetch(study.institute.bridge, RangeForm(permitted.intent, [version]))
+    share_client.fetch(study.institute.bridge, FetchRangeRequest(permitted.intent, [version]))
     with monkeypatch.context() as patch:
-        stolen = AskFiles(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
+        stolen = FileRangeRequest(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
         patch.setattr(fetches, "file_request", lambda *arguments: request(*arguments)._replace(ask=stolen))
         with pytest.raises(NodeError, match="a different member"):
-            share_client.fetch(south.bridge, RangeForm(own.intent, [version]))
+            share_client.fetch(south.bridge, FetchRangeRequest(own.intent, [version]))
     assert [body.permit.hex() for body in given(study)] == [permitted.permit]
 
 
@@ -269,8 +269,10 @@ def test_many_partitions_come_in_few_requests(here, monkeypatch):
     with comity.step(outputs=outputs, **study.of(study.north)) as step:
         for number, key in enumerate(keys):
             step.write("released", table(number), partition=key)
-    ask, requests = Service.ask_for_files, []
-    monkeypatch.setattr(Service, "ask_for_files", lambda *given: (requests.append(1), ask(*given))[1])
+    ask, requests = CoalitionService.ask_for_files, []
+    monkeypatch.setattr(
+        CoalitionService, "ask_for_files", lambda *given: (requests.append(1), ask(*given))[1]
+    )
     with study.reading(*(comity.Asset(RELEASED, partition=key) for key in reversed(keys))) as step:
         assert list(step.read(RELEASED).days[::3]) == list(reversed(range(40)))
         step.write("pooled", table())
@@ -460,7 +462,7 @@ def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
 
     intent = study.institute.step("other", RELEASED).intent
     with study.reading(home=None) as step, pytest.raises(NodeError, match="does not cover"):
-        share_client.fetch(step._course.client, RangeForm(intent, [version]))
+        share_client.fetch(step._course.client, FetchRangeRequest(intent, [version]))
 
 
 def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):

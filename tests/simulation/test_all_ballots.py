@@ -14,14 +14,14 @@ from typing import NamedTuple
 import pytest
 
 from comity.attestation.authority.epochs import quorum_of
-from comity.attestation.state_machines.ballots import BallotStatements, Choice, may_commit, may_prepare
+from comity.attestation.state_machines.ballots import BallotChoice, MemberBallotState, may_commit, may_prepare
 
 pytestmark = pytest.mark.slow
 
 EPOCHS = (b"X", b"Y")
 NOTHING = b""
 
-Rule = Callable[[BallotStatements, Choice, frozenset[Choice]], bool]
+Rule = Callable[[MemberBallotState, BallotChoice, frozenset[BallotChoice]], bool]
 
 
 class Stand(NamedTuple):
@@ -30,10 +30,10 @@ class Stand(NamedTuple):
     prepared: tuple[bytes, ...]
     committed: tuple[bytes, ...]
 
-    def said(self) -> BallotStatements:
-        commits = [Choice(ballot, epoch) for ballot, epoch in enumerate(self.committed) if epoch]
+    def said(self) -> MemberBallotState:
+        commits = [BallotChoice(ballot, epoch) for ballot, epoch in enumerate(self.committed) if epoch]
         spoken = [b for b, both in enumerate(zip(self.prepared, self.committed, strict=True)) if any(both)]
-        return BallotStatements(max(spoken, default=-1), max(commits, default=None))
+        return MemberBallotState(max(spoken, default=-1), max(commits, default=None))
 
 
 Stands = tuple[Stand, ...]
@@ -56,12 +56,12 @@ class Walk:
         quorum: int = quorum_of(4),
     ) -> None:
         self.start: Stands = (Stand((NOTHING,) * ballots, (NOTHING,) * ballots),) * honest
-        self.choices = [Choice(ballot, epoch) for ballot in range(ballots) for epoch in EPOCHS]
+        self.choices = [BallotChoice(ballot, epoch) for ballot in range(ballots) for epoch in EPOCHS]
         self.needed = quorum - (4 - honest)
         self.rules = {"prepares": prepares, "commits": commits}
         self.next_of = cache(self._next_of)
 
-    def _next_of(self, stand: Stand, prepared: frozenset[Choice]) -> list[tuple[str, Stand]]:
+    def _next_of(self, stand: Stand, prepared: frozenset[BallotChoice]) -> list[tuple[str, Stand]]:
         """All that one member may say next."""
         found: list[tuple[str, Stand]] = []
         for (verb, rule), choice in (
@@ -75,7 +75,7 @@ class Walk:
                 found.append((f"{verb} {choice.epoch.decode()} in ballot {choice.ballot}", after))
         return found
 
-    def _with_quorum(self, stands: Stands, part: int) -> frozenset[Choice]:
+    def _with_quorum(self, stands: Stands, part: int) -> frozenset[BallotChoice]:
         return frozenset(
             choice
             for choice in self.choices
@@ -139,12 +139,16 @@ def test_no_run_chooses_two_epochs() -> None:
     assert states > 10_000, "the members hardly said anything"
 
 
-def commits_below(statements: BallotStatements, choice: Choice, prepared: frozenset[Choice]) -> bool:
+def commits_below(
+    statements: MemberBallotState, choice: BallotChoice, prepared: frozenset[BallotChoice]
+) -> bool:
     """Without the rule about lower ballots."""
     return may_commit(statements._replace(last=-1), choice, prepared)
 
 
-def forgets_its_lock(statements: BallotStatements, choice: Choice, prepared: frozenset[Choice]) -> bool:
+def forgets_its_lock(
+    statements: MemberBallotState, choice: BallotChoice, prepared: frozenset[BallotChoice]
+) -> bool:
     return may_prepare(statements._replace(lock=None), choice, prepared)
 
 

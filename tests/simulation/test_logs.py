@@ -12,11 +12,11 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier
-from comity.attestation.logs.tree import GrowingTree
+from comity.attestation.logs.tree import IncrementalMerkleTree
 from comity.node.core import service
 from comity.node.core.control_records import controls
 from comity.node.core.cosigning import proofs_of_two_histories
-from comity.node.store.state_rows import Cosigned, KeptCheckpoint
+from comity.node.store.state_rows import CheckpointRow, CosignedCheckpointRow
 from comity.protocol.serialization.identifiers import member_of
 from witnessed_logs import Coalition, Member, let_pass
 
@@ -46,10 +46,10 @@ def check_cosigned_whole(member: Member, witnesses: list[Member]) -> None:
         assert note.cosignature(parse_verifier(row.key)) is not None
         assert (checkpoint_of(note).size, checkpoint_of(note).root) == (
             len(leaves),
-            GrowingTree(leaves).root(),
+            IncrementalMerkleTree(leaves).root(),
         )
     # Within an hour: the first, the first cosigned, and the newest.
-    assert len(member.store.every(KeptCheckpoint, log.origin)) <= 3
+    assert len(member.store.every(CheckpointRow, log.origin)) <= 3
 
 
 def check(here: Coalition) -> None:
@@ -58,9 +58,9 @@ def check(here: Coalition) -> None:
     assert not here.plain.core.is_set_back
     assert not here.restored.core.is_set_back
     # A checkpoint may have been lost on its way, so only those count that a witness holds.
-    rows = (row for each in here.members for row in each.store.every(Cosigned, back.peer.name))
+    rows = (row for each in here.members for row in each.store.every(CosignedCheckpointRow, back.peer.name))
     held = [checkpoint_of(parse_note(row.note)) for row in rows]
-    is_known = any(GrowingTree(back.leaves()[: each.size]).root() != each.root for each in held)
+    is_known = any(IncrementalMerkleTree(back.leaves()[: each.size]).root() != each.root for each in held)
     assert back.core.is_set_back or not (is_known or back.warned)
     proved = [
         {member_of(shown.certificate.node) for _, shown in proofs_of_two_histories(each.core)}

@@ -12,12 +12,12 @@ import pytest
 
 from comity.attestation.evaluation import evaluator as judgement_module
 from comity.attestation.evaluation import tally as tally_module
-from comity.attestation.evaluation.evaluation_context import Case, Fault, Judgement
+from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.tally import full_extents
 from comity.attestation.state_machines import requester as requester_module
 from comity.attestation.state_machines import voter as voter_module
 from comity.protocol.bodies import outcome as outcome_module
-from comity.protocol.bodies.outcome import Extent, Mode, Outcome, execute
+from comity.protocol.bodies.outcome import Extent, Outcome, OutcomeKind, execute
 from comity.protocol.serialization.envelope import SignedRecord
 from simulation import LIARS, Faults, Simulation
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
@@ -147,9 +147,9 @@ def planted_deaf_judgement(monkeypatch: pytest.MonkeyPatch) -> None:
     """Voters that execute whatever is asked."""
     original = judgement_module.judge
 
-    def lenient(case: Case) -> Judgement | Fault:
+    def lenient(case: EvaluationContext) -> Evaluation | EvaluationFault:
         judgement = original(case)
-        if isinstance(judgement, Fault):
+        if isinstance(judgement, EvaluationFault):
             return judgement
         fulls = full_extents(case.intent.body)
         classes = tuple(
@@ -183,4 +183,6 @@ def test_modes_are_what_the_rules_say() -> None:
     refused = world.decide(north.intent("forbidden/a"))
     assert refused.standing == "refused"
     assert {c.code for c in refused.causes} == {"forbidden_class"}
-    assert all(j.outcome.mode is Mode.REFUSE for v in refused.votes.values() for j in v.body.judgements)
+    assert all(
+        j.outcome.mode is OutcomeKind.REFUSE for v in refused.votes.values() for j in v.body.judgements
+    )

@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from comity.attestation.evaluation.tally import PermittedByQuorum, RefusedByQuorum, tally
-from comity.attestation.state_machines.requester import IntentFiled, SendAsk
-from comity.protocol.bodies.outcome import Mode
+from comity.attestation.evaluation.tally import PermitTally, RefusalTally, tally
+from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
+from comity.protocol.bodies.outcome import OutcomeKind
 from next_epochs import commits, successor
 from simulation import Faults, Simulation, two_faced
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
@@ -36,14 +36,14 @@ def ask_every_node(simulation: Simulation, requester: str) -> set[type]:
     world, liar = simulation.world, simulation.world[requester]
     intent = liar.intent("plain/a")
     effects = liar.requester.handle(START, IntentFiled(intent, ()))
-    (sent,) = (each for each in effects if isinstance(each, SendAsk))
+    (sent,) = (each for each in effects if isinstance(each, SendVoteRequest))
     for node in world.members:
         simulation.at(START, partial(simulation._ask, requester, node, sent.ask, sent.attached))
     simulation.run(START + 4)
     held = liar.holdings
     held.admit(simulation.votes)
     votes = [held.get(vote.id) for vote in simulation.votes if sent.ask.id in vote.body_bytes]
-    sides = ([v for v in votes if v.body.judgements[0].outcome.mode is mode] for mode in Mode)
+    sides = ([v for v in votes if v.body.judgements[0].outcome.mode is mode] for mode in OutcomeKind)
     return {type(tally(side, held.get(sent.ask.id), held.get(intent.id), held.epoch)) for side in sides}
 
 
@@ -60,7 +60,7 @@ def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> b
     simulation.check_safety()
     accused = {one.member for one, _ in world[requester].holdings.take_contradictions()}
     assert accused <= set(members[:liars]), "an honest member is accused"
-    return {PermittedByQuorum, RefusedByQuorum} <= decisions
+    return {PermitTally, RefusalTally} <= decisions
 
 
 @pytest.mark.slow
@@ -91,5 +91,5 @@ def test_a_second_node_votes_under_an_epoch_that_its_member_has_given_up(*, has_
     chosen = commits(world, successor(world, START - 1, signers=three, certificate="ballot"), three)
     world.tell(*chosen, only=(SOUTH, INSTITUTE))
     simulation = Simulation(world, 0)
-    assert (PermittedByQuorum in ask_every_node(simulation, NORTH)) == has_second
+    assert (PermitTally in ask_every_node(simulation, NORTH)) == has_second
     assert BOARD in {vote.header.member for vote in simulation.votes}

@@ -19,7 +19,7 @@ from comity.attestation.authority.epochs import faults_tolerated, quorum_of, ver
 from comity.attestation.bundles.offline import case_of, read_unpinned
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.logs.notes import COSIGNS, SIGNS, Verifier, cosign
-from comity.attestation.logs.witness import AddCheckpoint
+from comity.attestation.logs.witness import AddCheckpointRequest
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
 from comity.attestation.policy.rules import compile_rules
 from comity.gossip import framing
@@ -368,7 +368,7 @@ def test_the_example_of_a_log_is_what_is_signed() -> None:
     leaves, witness = [bytes([number]) * 32 for number in (1, 2, 3)], "south.example/node/n1"
     note = signed(3, rfc_root(leaves)).note
     for block in (
-        AddCheckpoint(2, tuple(rfc_proof(2, leaves)), note.encoded()).encoded().decode(),
+        AddCheckpointRequest(2, tuple(rfc_proof(2, leaves)), note.encoded()).encoded().decode(),
         str(cosign(note, witness, OTHER_KEY, 1_800_000_000)),
         f"{Verifier(ORIGIN, SIGNS, KEY.public)}\n{Verifier(witness, COSIGNS, OTHER_KEY.public)}\n",
     ):

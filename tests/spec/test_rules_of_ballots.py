@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.state_machines.ballots import BallotStatements, Choice, may_commit, may_prepare
+from comity.attestation.state_machines.ballots import BallotChoice, MemberBallotState, may_commit, may_prepare
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
-from comity.node.core.outgoing import OutgoingOffer
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.outgoing import OutgoingRecords
 from comity.protocol.exchange.frames import OfferFrame, decode_request
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from core_callbacks import DENY_ALL
@@ -28,27 +28,27 @@ THREE = (NORTH, SOUTH, INSTITUTE)
 def test_a_member_prepares_once_in_a_ballot_and_never_in_an_earlier_one(
     ballot: int, *, allowed: bool
 ) -> None:
-    assert may_prepare(BallotStatements(5), Choice(ballot, ONE), set()) == allowed
+    assert may_prepare(MemberBallotState(5), BallotChoice(ballot, ONE), set()) == allowed
 
 
 @pytest.mark.parametrize("last", [4, 5, 6])
 def test_a_member_commits_in_no_ballot_below_its_last(last: int) -> None:
-    choice = Choice(5, ONE)
-    assert may_commit(BallotStatements(last), choice, {choice}) == (last <= 5)
+    choice = BallotChoice(5, ONE)
+    assert may_commit(MemberBallotState(last), choice, {choice}) == (last <= 5)
 
 
 def test_a_member_commits_what_a_quorum_has_prepared_and_once() -> None:
-    choice = Choice(5, ONE)
-    assert not may_commit(BallotStatements(5), choice, {Choice(5, OTHER), Choice(4, ONE)})
-    assert not may_commit(BallotStatements(5, choice), choice, {choice})
-    assert may_commit(BallotStatements(5, Choice(4, OTHER)), choice, {choice})
+    choice = BallotChoice(5, ONE)
+    assert not may_commit(MemberBallotState(5), choice, {BallotChoice(5, OTHER), BallotChoice(4, ONE)})
+    assert not may_commit(MemberBallotState(5, choice), choice, {choice})
+    assert may_commit(MemberBallotState(5, BallotChoice(4, OTHER)), choice, {choice})
 
 
 @pytest.mark.parametrize(("prepared", "allowed"), [(3, False), (4, False), (5, True), (6, True), (7, False)])
 def test_a_lock_is_left_for_what_a_quorum_has_prepared_since(prepared: int, *, allowed: bool) -> None:
-    said = BallotStatements(6, Choice(4, ONE))
-    assert may_prepare(said, Choice(7, ONE), set())
-    assert may_prepare(said, Choice(7, OTHER), {Choice(prepared, OTHER)}) == allowed
+    said = MemberBallotState(6, BallotChoice(4, ONE))
+    assert may_prepare(said, BallotChoice(7, ONE), set())
+    assert may_prepare(said, BallotChoice(7, OTHER), {BallotChoice(prepared, OTHER)}) == allowed
 
 
 def test_who_has_committed_the_next_epoch_votes_no_more() -> None:
@@ -81,7 +81,7 @@ class Voice:
     def __init__(self, restored_at: int = 0) -> None:
         self.world, self.clock, self.store = World(ballots=True), ManualClock(START), Watched()
         self.store.take_for_copy(restored_at)
-        identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", self.world[NORTH].node)
+        identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", self.world[NORTH].node)
         genesis = [self.world.genesis]
         self.core = CoalitionCore(
             identity, self.store, self.clock, ENGINES, genesis, callbacks=DENY_ALL, catches_up=True
@@ -95,7 +95,7 @@ class Voice:
         for _ in self.world.members:
             self.clock.set_now(int(self.clock.seconds()) + 5)
             self.core.tick()
-            frames = [decode_request(e.frame) for e in self.core.drain() if isinstance(e, OutgoingOffer)]
+            frames = [decode_request(e.frame) for e in self.core.drain() if isinstance(e, OutgoingRecords)]
             offered = [r for frame in frames if isinstance(frame, OfferFrame) for r in frame.records]
             said += [record for data in offered if (record := decode_record(data)).header.kind == "prepare"]
             assert {record.id for record in said} <= self.store.flushed

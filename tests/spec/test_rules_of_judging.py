@@ -12,11 +12,16 @@ from comity.attestation.bundles import engine_ids as engine_module
 from comity.attestation.bundles.engine_ids import results_digest, vectors
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import case_of, differences, read_unpinned
-from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.state_machines.record_set import Holdings
-from comity.attestation.state_machines.requester import AskAgain, IntentFiled, SendAsk, VoterAbstained
-from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote, StoreVote
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.attestation.state_machines.requester import (
+    IntentFiled,
+    RevoteRequested,
+    SendVoteRequest,
+    VoterAbstained,
+)
+from comity.attestation.state_machines.voter import SendDecline, SendVote, StoreVote, VoteRequestArrived
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError, VerificationError
 from comity.protocol.exchange.bundle import Bundle
@@ -31,9 +36,9 @@ STORY = Pooled.told()
 WHOLE = STORY.bundle()
 
 
-def lacking(record: SignedRecord) -> Holdings:
+def lacking(record: SignedRecord) -> RecordSet:
     """All that the story's bundle holds but one record, which nobody vouches for a key by."""
-    holdings = Holdings(ENGINES)
+    holdings = RecordSet(ENGINES)
     for epoch in WHOLE.epochs:
         holdings.adopt(epoch)
     admission = holdings.admit(other for other in WHOLE.records if other.id != record.id)
@@ -67,12 +72,12 @@ def test_a_requester_signs_one_ask_for_a_round() -> None:
     for tenth in range(40):
         now = START + tenth / 10
         for effect in effects:
-            if isinstance(effect, SendAsk):
+            if isinstance(effect, SendVoteRequest):
                 asks.append(effect.ask)
                 for name in FOUR:
                     # All decline, so that it may ask once more.
                     effects = list(north.requester.handle(now, VoterAbstained(name, effect.ask.id, "clock")))
-        effects = list(north.requester.handle(now, AskAgain(intent.id)))
+        effects = list(north.requester.handle(now, RevoteRequested(intent.id)))
     rounds = [north.holdings.get(ask.id).body.t for ask in {a.id: a for a in asks}.values()]
     assert len(rounds) > 1
     assert len(set(rounds)) == len(rounds)
@@ -85,15 +90,15 @@ def test_a_vote_that_nobody_could_read_is_not_cast(monkeypatch: pytest.MonkeyPat
     small = {**KINDS, "vote": dataclasses.replace(KINDS["vote"], bytes_max=100)}
     monkeypatch.setattr(envelope, "KINDS", small)
     fresh = World(FOUR)[SOUTH]
-    effects = fresh.voter.handle(START, AskArrived(tracked.ask.record, (tracked.intent.record,)))
-    (decline,) = [effect for effect in effects if isinstance(effect, Decline)]
+    effects = fresh.voter.handle(START, VoteRequestArrived(tracked.ask.record, (tracked.intent.record,)))
+    (decline,) = [effect for effect in effects if isinstance(effect, SendDecline)]
     assert decline.code == "vote_large"
     assert not any(isinstance(effect, StoreVote | SendVote) for effect in effects)
 
 
 def test_an_engine_that_cannot_judge_the_vectors_has_no_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without an id it names itself in no vote: a node does not begin."""
-    monkeypatch.setattr(engine_module, "judge", lambda _: Fault("policy_fault", "planted"))
+    monkeypatch.setattr(engine_module, "judge", lambda _: EvaluationFault("policy_fault", "planted"))
     with pytest.raises(LocalProtocolError, match="policy_fault"):
         results_digest(vectors())
 
@@ -184,7 +189,7 @@ def test_a_vote_is_judged_again_in_every_field(field: str, value: Any) -> None:
     governance = dataclasses.replace(governances[vote.body.epoch], engine=ENGINE)
     case = case_of(vote, held, governance)
     judgement = judge(case)
-    assert not isinstance(judgement, Fault)
+    assert not isinstance(judgement, EvaluationFault)
     assert differences(case, judgement, vote) == ()
     bent = dataclasses.replace(vote, body=msgspec.structs.replace(vote.body, **{field: value}))
     assert differences(case, judgement, bent) == (field,)

@@ -14,14 +14,14 @@ import dagster as dg
 import pytest
 
 from comity.attestation.authority.signing import add_signature
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.dagster_bridge import govern
 from comity.node.cli.membership import coalition_sign
 from comity.node.coalition import coalition_file, signed_successors
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.epoch_signing import certify
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
 from comity.protocol.errors import ConfigError, VerificationError
 from comity.protocol.serialization.envelope import assemble
@@ -54,7 +54,7 @@ def admitted(place: Path, by: Path, name: str, *more: str | Path, status: int = 
     return out if status == 0 else said.json["error"]["message"]
 
 
-def refusal_to_sign(home: Home, draft: Path) -> str:
+def refusal_to_sign(home: NodeDirectory, draft: Path) -> str:
     refused = comity("coalition", "sign", draft, "--home", home.path, "--yes", "--json", status=2)
     return refused.json["error"]["message"]
 
@@ -92,7 +92,9 @@ def test_who_has_drafted_a_successor_signs_no_other_members(place: Path) -> None
     assert "only one draft of each epoch" in refusal_to_sign(homes[NORTH], theirs)
 
 
-def in_the_name_of(place: Path, author: Home, signer: Home, name: str, *, author_signs: bool) -> Path:
+def in_the_name_of(
+    place: Path, author: NodeDirectory, signer: NodeDirectory, name: str, *, author_signs: bool
+) -> Path:
     """A draft of the next epoch whose header names one home as its author. It leaves no note there."""
     held = read_coalition(author.coalition)
     card = card_of(make_member(place, name))
@@ -202,7 +204,7 @@ def test_of_two_successors_the_one_that_was_taken_stays(order: tuple[int, int]) 
     """All signed both, which none may. A reader that has one never has the other, in whichever order they come."""
     world = World((NORTH, SOUTH))
     both = [successor(world, START + number) for number in (0, 1)]
-    holdings = Holdings(ENGINES)
+    holdings = RecordSet(ENGINES)
     holdings.adopt(world.genesis)
     taken, other = (both[number] for number in order)
     assert holdings.adopt(taken).number == 1

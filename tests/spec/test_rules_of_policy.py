@@ -17,8 +17,8 @@ from comity.attestation.policy.engine import PolicyFault, evaluate
 from comity.attestation.policy.lint import lint
 from comity.attestation.policy.nesting_guard import STACK_BYTES, read_statements
 from comity.attestation.policy.rules import compile_rules
-from comity.attestation.state_machines.voter import AskArrived, Decline
-from comity.protocol.bodies.outcome import Mode, Outcome
+from comity.attestation.state_machines.voter import SendDecline, VoteRequestArrived
+from comity.protocol.bodies.outcome import Outcome, OutcomeKind
 from comity.protocol.errors import DecodeError
 from next_epochs import successor
 from policy_worlds import REQUEST
@@ -125,8 +125,8 @@ def test_an_epoch_whose_policy_breaks_a_rule_has_no_governance() -> None:
     ask = north.holdings.get(tracked.ask.id)
     assert ask is not None
     other = world[NORTH].node.write("ask", _at(ask.body, START + 1), START + 1)
-    effects = world[SOUTH].voter.handle(START + 1, AskArrived(other, (tracked.intent.record,)))
-    assert [effect.code for effect in effects if isinstance(effect, Decline)] == ["governance_missing"]
+    effects = world[SOUTH].voter.handle(START + 1, VoteRequestArrived(other, (tracked.intent.record,)))
+    assert [effect.code for effect in effects if isinstance(effect, SendDecline)] == ["governance_missing"]
 
 
 def _at(body: Any, t: int) -> Any:
@@ -205,7 +205,7 @@ def test_all_of_it_is_evaluated_also_when_it_is_refused_already() -> None:
     found = evaluate(rules, REQUEST)
     assert isinstance(found, Outcome)
     assert REQUEST.columns
-    assert (found.mode, {need.code for need in found.needs}) == (Mode.REFUSE, {"approval"})
+    assert (found.mode, {need.code for need in found.needs}) == (OutcomeKind.REFUSE, {"approval"})
     # What nothing permits is told of the class, and of its columns.
     named = Counter(cause.code for cause in found.causes)
     assert named == {"no": 1, "later": 1, "column": 1, "no_authority": 2, "extent_empty": 1}

@@ -8,22 +8,22 @@ from typing import Any
 
 import pytest
 
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import (
-    ActuationAnswer,
-    ActuationForm,
-    OutputForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
+    MaterializationRequest,
+    MaterializationResponse,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.peer_requests import answer_peer
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.execution import materializations, starts
-from comity.protocol.exchange.frames import AskFrame, VoteFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import VoteFrame, VoteRequestFrame, decode_answer, encode_frame
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
@@ -39,20 +39,20 @@ async def north_of_four() -> AsyncGenerator[tuple[World, RunningNode]]:
         yield world, nodes[NORTH]
 
 
-async def permitted(node: RunningNode, world: World, run: str) -> StepAnswer:
+async def permitted(node: RunningNode, world: World, run: str) -> StepResponse:
     """A run that may make `plain/a`; each run has a code of its own, else it resumes the intent of another."""
     credential = world[node.name].credentials["automation/main"][1].id
-    form = StepForm(
+    form = StepRequest(
         orchestrator="dagster",
         run=run,
         step="a",
         job="job",
         code=sha256(run.encode()).hex(),
-        outputs=[OutputForm(asset="plain/a")],
+        outputs=[OutputSpec(asset="plain/a")],
     )
     answer = await node.service.call(
         lambda: decisions.submit(
-            node.core, form, credentials_and_tickets.Defaults(purpose="care", credential=credential)
+            node.core, form, credentials_and_tickets.StepDefaults(purpose="care", credential=credential)
         )
     )
     intent = bytes.fromhex(answer.intent)
@@ -65,15 +65,15 @@ async def permitted(node: RunningNode, world: World, run: str) -> StepAnswer:
     return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
-async def started(node: RunningNode, answer: StepAnswer) -> Any:
+async def started(node: RunningNode, answer: StepResponse) -> Any:
     (output,) = answer.outputs
     return await node.service.call(
-        lambda: starts.start(node.core, StartForm(answer.intent, output.asset, output.partition))
+        lambda: starts.start(node.core, StartRequest(answer.intent, output.asset, output.partition))
     )
 
 
-async def made(node: RunningNode, answer: StepAnswer, start: str) -> ActuationAnswer:
-    form = ActuationForm(
+async def made(node: RunningNode, answer: StepResponse, start: str) -> MaterializationResponse:
+    form = MaterializationRequest(
         answer.intent, start, answer.outputs[0].asset, sha256(b"x").hex(), size=1, media_type="text/csv"
     )
     return await node.service.call(lambda: materializations.actuate(node.core, form))
@@ -111,7 +111,7 @@ async def test_what_comes_during_the_work_stops_its_promotion(autojump_clock: ob
         begun = await started(north, answer)
         credential = world[NORTH].credentials["automation/main"][1].id
         await north.service.call(lambda: north.core.publish([world[NORTH].revoke(credential)]))
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(RequestRefusedError) as caught:
             await made(north, answer, begun.start)
         assert caught.value.code == "adverse_held"
 
@@ -122,16 +122,16 @@ async def test_of_runs_that_overlap_the_first_has_the_slot(autojump_clock: objec
         first, second, third = [await permitted(north, world, f"run-{n}") for n in (1, 2, 3)]
         begun = [await started(north, answer) for answer in (first, second)]
         assert (await made(north, first, begun[0].start)).actuation
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(RequestRefusedError) as caught:
             await made(north, second, begun[1].start)
         assert caught.value.code == "slot_taken"
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(RequestRefusedError) as caught:
             await started(north, third)
         assert caught.value.code == "slot_taken"
 
 
 def core_of(world: World, name: str) -> CoalitionCore:
-    identity = Identity(name, f"spiffe://{name}/node/n1", world[name].node)
+    identity = NodeIdentity(name, f"spiffe://{name}/node/n1", world[name].node)
     clock = ManualClock(START, started=START - 3600)
     core = CoalitionCore(
         identity, MemoryStore(bytes(16)), clock, ENGINES, (world.genesis,), callbacks=DENY_ALL
@@ -148,7 +148,7 @@ def test_who_sent_a_request_changes_no_judgement(sender: str) -> None:
     world = World(FOUR)
     tracked = world.decide(world[NORTH].intent("plain/a"))
     frame = encode_frame(
-        AskFrame(ask=tracked.ask.record.encoded(), records=(tracked.intent.record.encoded(),))
+        VoteRequestFrame(ask=tracked.ask.record.encoded(), records=(tracked.intent.record.encoded(),))
     )
     expected = answer_peer(core_of(world, SOUTH), frame, f"spiffe://{NORTH}/node/n1")
     answered = answer_peer(core_of(world, SOUTH), frame, sender)

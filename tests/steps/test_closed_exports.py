@@ -17,7 +17,7 @@ import pytest
 import comity
 import dbt_locations
 from comity.dagster_bridge import govern
-from comity.node.client import ActuationForm, NodeError, NotFoundError, OutputForm, StartForm
+from comity.node.client import MaterializationRequest, NodeError, NotFoundError, OutputSpec, StartRequest
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import sha256
@@ -311,10 +311,10 @@ def test_an_address_in_the_last_batch_of_a_large_table_stops_it(node, monkeypatc
 
 
 def test_the_node_records_no_column_beyond_the_list(node):
-    answer = node.step([OutputForm("wards")])
+    answer = node.step([OutputSpec("wards")])
     (output,) = answer.outputs
-    started = node.bridge.start(StartForm(answer.intent, output.asset))
-    form = ActuationForm(
+    started = node.bridge.start(StartRequest(answer.intent, output.asset))
+    form = MaterializationRequest(
         answer.intent, started.start, output.asset, sha256(b"").hex(), 0, "text/csv", columns=["x"]
     )
     with pytest.raises(NodeError, match="does not allow the column x"):

@@ -16,7 +16,7 @@ import pytest
 import comity
 import command_line
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client import NodeError, PermittedOutput, TermForm
+from comity.node.client import CodedReason, NodeError, PermittedOutput
 from comity.protocol.decision_inputs.editions import Edition
 from comity.steps.lifecycle.second_intent import _is_wider
 from scripted import _CODE, NO_NAMES, copy, files, make
@@ -189,7 +189,7 @@ def test_a_copy_in_an_index_without_a_name_is_refused(columns):
 @pytest.mark.quick
 def test_a_second_permit_with_a_lower_threshold_is_wider():
     def permit(least):
-        terms = [TermForm("min_count", {"column": "n", "at_least": least})]
+        terms = [CodedReason("min_count", {"column": "n", "at_least": least})]
         return PermittedOutput("a/b", "", "restrict", [], all_columns=True, obligations=terms)
 
     assert [_is_wider(permit(least), permit(5)) for least in (5, 2)] == [False, True]

@@ -11,7 +11,7 @@ import pytest
 import comity
 import command_line
 from comity.dagster_bridge import govern
-from comity.node.client.step_schemas import PolicyTexts
+from comity.node.client.step_schemas import ProjectPolicyFiles
 from comity.node.node_dir.config import read_config, write_config
 from comity.steps.node_access.node_location import project_policies
 from scripted import copy, make
@@ -114,7 +114,7 @@ def test_an_error_stops_every_step_only_under_the_setting(north, members, text):
 
 
 def test_the_node_opens_no_file(north):
-    answer = north.step("patients", policies=[PolicyTexts(str(FILE.absolute()), {})])
+    answer = north.step("patients", policies=[ProjectPolicyFiles(str(FILE.absolute()), {})])
     assert "the file is missing" in answer.warnings[0]
 
 

@@ -12,12 +12,12 @@ import pytest
 import comity
 import command_line
 from agents import agent, serving
-from comity.node.cli.membership.invitation_rules import Founding
+from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.cedar_patterns import _possibly, _surely
 from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.initial_policy import MadeTable, proposed_files, write_missing
+from comity.node.coalition.initial_policy import ProjectAsset, proposed_files, write_missing
 from comity.node.coalition.scripted_tables import scripted_tables
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
@@ -261,7 +261,7 @@ def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
 def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(north):
     columns = ("full_name", "postcode", "Straße", "PLZ *", "email", "segment")
     files, notable = proposed_files(
-        [MadeTable("patients", columns=columns), MadeTable("export", columns=("email",))], ()
+        [ProjectAsset("patients", columns=columns), ProjectAsset("export", columns=("email",))], ()
     )
     assert list(notable[0].personal) == list(columns[:-1])
     write_missing(
@@ -470,7 +470,7 @@ def test_the_commands_have_the_words_of_the_manual(north):
 
 @pytest.mark.quick
 def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables():
-    founding = Founding.of("study", ["export"], "research", [], None)
+    founding = NewCoalitionSpec.of("study", ["export"], "research", [], None)
     founding.keep_files(SigningOptions())
     assert not Path("comity/study").exists()
     write()

@@ -13,12 +13,12 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from comity.node.cli.authority.mcp_server import Caller
-from comity.node.client import ActuationForm, OutputForm, StartForm
+from comity.node.cli.authority.mcp_server import ToolCaller
+from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.agent_client import AgentClient
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.keystore import author_from_key
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from command_line import comity
@@ -62,7 +62,7 @@ _NAMES = itertools.count(1)
 
 def configure(member: Member, **settings: Any) -> None:
     """Change the settings of a node. It reads them at its next start."""
-    path = Home(member.home).config
+    path = NodeDirectory(member.home).config
     write_config(path, replace(read_config(path), **settings), replace=True)
 
 
@@ -76,13 +76,15 @@ def serving(here: Studies, name: str = "clinic.example", **settings: Any) -> Mem
 def put(member: Member, asset: str, columns: Any, *inputs: str, partition: str = "") -> Path:
     """Make a version of an asset, in a file as Comity's IO manager keeps it."""
     table, sink = pa.table(columns), io.BytesIO()
-    answer = member.step([OutputForm(asset, partition, table.column_names)], *inputs)
+    answer = member.step([OutputSpec(asset, partition, table.column_names)], *inputs)
     (output,) = answer.outputs
     table = table.select(output.columns)
     pq.write_table(table, sink)
     data = sink.getvalue()
-    start = member.bridge.start(StartForm(answer.intent, asset, partition)).start
-    form = ActuationForm(answer.intent, start, asset, sha256(data).hex(), len(data), "parquet", partition)
+    start = member.bridge.start(StartRequest(answer.intent, asset, partition)).start
+    form = MaterializationRequest(
+        answer.intent, start, asset, sha256(data).hex(), len(data), "parquet", partition
+    )
     made = member.bridge.actuate(replace(form, rows=table.num_rows, columns=table.column_names))
     path = AssetFolder(member.home / "data", shared=False).path(asset.split("/"), partition, "parquet")
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -119,8 +121,8 @@ class Holder:
         return self
 
     @property
-    def caller(self) -> Caller:
-        return Caller(author_from_key(self.key, ""), lambda: AgentClient(self.member.bridge))
+    def caller(self) -> ToolCaller:
+        return ToolCaller(author_from_key(self.key, ""), lambda: AgentClient(self.member.bridge))
 
     def call(self, tool: str, **arguments: Any) -> dict[str, Any]:
         return self.caller.call(tool, arguments)

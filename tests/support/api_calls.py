@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.client import (
-    ActuationForm,
-    InputForm,
-    OutputForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
-    VerificationForm,
+    CodedReason,
+    InputSpec,
+    MaterializationRequest,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
+    VerificationRequest,
 )
 from comity.node.node_dir.keystore import create_key
 from comity.node.signing.credentials import CredentialOptions, sign_credential
@@ -64,27 +64,27 @@ async def submit_record(house: RunningHouse, record: SignedRecord) -> Any:
     return await house.ask(lambda client: client.submit_record(record.encoded()), "operator")
 
 
-def step(output: str, *inputs: str, **changes: Any) -> StepForm:
-    form = StepForm(
+def step(output: str, *inputs: str, **changes: Any) -> StepRequest:
+    form = StepRequest(
         orchestrator="dagster",
         run="run-1",
         step=output,
         job="study",
         code=CODE,
-        outputs=[OutputForm(output, media_type="text/csv")],
-        inputs=[InputForm(name) for name in inputs],
+        outputs=[OutputSpec(output, media_type="text/csv")],
+        inputs=[InputSpec(name) for name in inputs],
         wait_s=10.0,
     )
     return dataclasses.replace(form, **changes)
 
 
-async def submit(house: RunningHouse, form: StepForm) -> StepAnswer:
+async def submit(house: RunningHouse, form: StepRequest) -> StepResponse:
     return await house.ask(lambda client: submit_for_votes(client, form))
 
 
 async def make(
     house: RunningHouse,
-    answer: StepAnswer,
+    answer: StepResponse,
     content: bytes,
     media_type: str = "text/csv",
     *,
@@ -94,9 +94,9 @@ async def make(
     """Do the work that was permitted; answers with the sidecar."""
     (output,) = answer.outputs
     started = await house.ask(
-        lambda client: client.start(StartForm(answer.intent, output.asset, copies=copies))
+        lambda client: client.start(StartRequest(answer.intent, output.asset, copies=copies))
     )
-    form = ActuationForm(
+    form = MaterializationRequest(
         intent=answer.intent,
         start=started.start,
         asset=output.asset,
@@ -123,14 +123,14 @@ async def released(house: RunningHouse) -> str:
 WAYS_FOR_CARE = (Purpose("care", ways=("dry_run", "staged")), Purpose("survival_study"))
 
 
-async def found_wrong(house: RunningHouse) -> list[StepAnswer]:
+async def found_wrong(house: RunningHouse) -> list[StepResponse]:
     """Two versions of `plain/a`, of which the second fails a verification and is rolled back."""
-    output = OutputForm("plain/a", media_type="text/csv", reversible=True, isolates=True)
-    answers: list[StepAnswer] = []
+    output = OutputSpec("plain/a", media_type="text/csv", reversible=True, isolates=True)
+    answers: list[StepResponse] = []
     for run in ("run-1", "run-2"):
         answers.append(await submit(house, step("plain/a", run=run, outputs=[output])))
         await make(house, answers[-1], run.encode())
-    failed = VerificationForm("plain/a", "failed", checks=[TermForm("row_count_wrong")])
+    failed = VerificationRequest("plain/a", "failed", checks=[CodedReason("row_count_wrong")])
     assert (await house.ask(lambda client: client.verify_version(failed), "operator")).counts
     return answers
 

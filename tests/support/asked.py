@@ -7,9 +7,14 @@ from dataclasses import replace
 from typing import Any
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evaluation.evaluation_context import Case, ClassWorking, Fault, Judgement
+from comity.attestation.evaluation.evaluation_context import (
+    Evaluation,
+    EvaluationContext,
+    EvaluationFault,
+    GroupTrace,
+)
 from comity.attestation.evaluation.evaluator import judge
-from comity.protocol.bodies.execution import Ask, ScopeEpoch
+from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 from world import INSTITUTE, START, World
@@ -26,7 +31,7 @@ class Asked:
         self.relied: list[SignedRecord] = [self.institute.credentials[who][1]]
         self.intent = self.verified(self.institute.intent(*(assets or ("plain/a",)), who=who, **intent))
         epoch = self.institute.holdings.epoch
-        body = Ask(
+        body = VoteRequest(
             salt=NO_SALT,
             intent=self.intent.id,
             t=START,
@@ -43,10 +48,10 @@ class Asked:
         assert held is not None
         return held
 
-    def case(self, candidates: Iterable[SignedRecord] = (), **changes: Any) -> Case:
+    def case(self, candidates: Iterable[SignedRecord] = (), **changes: Any) -> EvaluationContext:
         governance = self.institute.holdings.governance()
         assert governance is not None
-        case = Case(
+        case = EvaluationContext(
             governance=governance,
             intent=self.intent,
             ask=self.ask,
@@ -56,13 +61,13 @@ class Asked:
         )
         return replace(case, **changes)
 
-    def judged(self, candidates: Iterable[SignedRecord] = (), **changes: Any) -> Judgement:
+    def judged(self, candidates: Iterable[SignedRecord] = (), **changes: Any) -> Evaluation:
         judgement = judge(self.case(candidates, **changes))
-        assert not isinstance(judgement, Fault)
+        assert not isinstance(judgement, EvaluationFault)
         return judgement
 
     def codes(self, candidates: Iterable[SignedRecord] = (), index: int = 0, **changes: Any) -> set[str]:
         return {c.code for c in self.judged(candidates, **changes).classes[index].outcome.causes}
 
-    def working(self, **changes: Any) -> ClassWorking:
+    def working(self, **changes: Any) -> GroupTrace:
         return self.judged(**changes).working.classes[0]

@@ -15,7 +15,12 @@ from comity.attestation.evidence.verifying import verify
 from comity.protocol.bodies.execution import Attestation, Challenge, Content, ContextMeasurement
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.evidence import Quoted, binding_of, output_statement, tpm_digest
+from comity.protocol.decision_inputs.evidence import (
+    HardwareEvidence,
+    binding_of,
+    output_statement,
+    tpm_digest,
+)
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -83,7 +88,7 @@ def attested(
     """Evidence of a device, which gets the binding. Without a device it is a software measurement."""
     ids = tuple(each.id for each in answered)
     binding = binding_of(intent, by.node.signer.key_id, context_key, context, ids)
-    made = device(binding) if device is not None else Made("software", Quoted(b""), (), b"", b"")
+    made = device(binding) if device is not None else Made("software", HardwareEvidence(b""), (), b"", b"")
     blob = encode(made.quoted) if device is not None else b""
     body = Attestation(NO_SALT, made.kind, intent, context, binding, context_key, ids, blob)
     files = [

@@ -19,9 +19,9 @@ import trio
 from api_calls import approver, equip, found_wrong, make, released, step, submit
 from comity.node.audit import report_context
 from comity.node.audit.file_encoding import rows_in, sheet_head, sheet_line
-from comity.node.audit.row_writing import Writer
-from comity.node.audit.statement import Audit
-from comity.node.client import ContextForm, ReleaseForm, WithdrawalForm
+from comity.node.audit.row_writing import ReportWriter
+from comity.node.audit.statement import ReportStatement
+from comity.node.client import ReleaseRequest, StepMeasurement, WithdrawalRequest
 from comity.protocol.bodies.governance import Release
 from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
@@ -30,7 +30,7 @@ from waiting import Wait
 from world import NORTH, SOUTH, policy_body
 
 DIGEST = sha256(b"measured").hex()
-CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
+CONTEXT = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 REASON = "=HYPERLINK(1); @Ada says <script>no</script>"
 POLICY = policy_body(releases=(Release("released", (SOUTH,), ("data-protection-officer",)),))
 
@@ -80,13 +80,13 @@ def signed_again(folder: Path, house, name: str, old: str, new: str) -> Path:
 
 def sign_again(folder: Path, house, *, with_page: bool = False) -> Path:
     """Sign a folder as it is. `with_page`: first make table, totals and page fit, as a changed program would."""
-    statement = msgspec.json.decode((folder / "statement.json").read_bytes(), type=Audit)
+    statement = msgspec.json.decode((folder / "statement.json").read_bytes(), type=ReportStatement)
     for path in folder.glob("statement.*"):
         path.unlink()
     with report_context.sources(hand_of(house.home), names=False) as given:
         if with_page:
             writer, rows = (
-                Writer(folder, statement, given.store, given.past, given.bundler),
+                ReportWriter(folder, statement, given.store, given.past, given.bundler),
                 list(rows_in(folder)),
             )
             for row in rows:
@@ -147,14 +147,14 @@ async def _work(made: Month) -> None:
         await made.ask(name, "pooled", "patients", code=sha256(name.encode()).hex(), wait_s=0.3)
     await run(north, "approve", made.intents["declined"], *officer, "--yes", "--decline", REASON)
     await north.ask(
-        lambda client: client.withdraw_intent(WithdrawalForm(made.intents["withdrawn"])), "operator"
+        lambda client: client.withdraw_intent(WithdrawalRequest(made.intents["withdrawn"])), "operator"
     )
     await run(north, "approve", made.intents["approved"], *officer, "--yes")
     answer = await made.ask("approved", "pooled", "patients", code=sha256(b"approved").hex())
     await make(north, answer, b"pooled")
     await run(north, "release", "approve", "released", "--to", SOUTH, *officer)
     version = (await run(north, "lineage", "show", "released", "--json")).json["target"]
-    await north.ask(lambda client: client.releasable(ReleaseForm(version, SOUTH, copying=True)))
+    await north.ask(lambda client: client.releasable(ReleaseRequest(version, SOUTH, copying=True)))
     theirs = await submit(made.south, step("plain/theirs", f"{NORTH}/released", purpose="survival_study"))
     await make(made.south, theirs, b"theirs")
     await submit(made.south, step("plain/own", purpose="survival_study"))

@@ -18,10 +18,10 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.epochs import EpochState, faults_tolerated
 from comity.attestation.authority.signing import SigningKey, key_id
-from comity.attestation.state_machines.next_epoch import BALLOT_S, Draft
+from comity.attestation.state_machines.next_epoch import BALLOT_S, EpochDraft
 from comity.node.core.core import CoalitionCore
 from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.peer_requests import answer_peer
 from comity.protocol.bodies.governance import Commit, Epoch, Member, Prepare
 from comity.protocol.exchange.frames import PageFrame
@@ -108,7 +108,7 @@ class Ballots(Town):
         self._spoke: dict[tuple[str, bytes], list[tuple[int, bool, bytes]]] = {}
         self._lies: set[tuple[Any, ...]] = set()
         self._restored: set[str] = set()
-        self._at_home: dict[str, tuple[Draft, ...]] = {}
+        self._at_home: dict[str, tuple[EpochDraft, ...]] = {}
         self.committed: dict[tuple[bytes, int, bytes], set[str]] = defaultdict(set)
         names = sorted(self.world.members)
         self._signers: dict[str, tuple[SigningKey, ...]] = {name: (key(f"{name}/node/n1"),) for name in names}
@@ -158,7 +158,7 @@ class Ballots(Town):
         author = replace(self.world[name].node, signer=signer, authority=self._certificates[signer.key_id].id)
         if name in self.liars:
             author = replace(author, signer=key(f"{name}/other"))
-        identity = Identity(name, f"spiffe://{name}/node/n1", author, earlier=tuple(earlier))
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", author, earlier=tuple(earlier))
         clock = Clock(self.time, started, self._clocks[name])
         epochs = sorted(self.stores[name].of_kind("epoch"), key=lambda record: record.header.number or 0)
         core = CoalitionCore(

@@ -17,33 +17,33 @@ import trio
 import comity
 from agents import Holder, serving
 from alliances import agree, recognising
-from comity.attestation.evaluation.lineage import Input
+from comity.attestation.evaluation.lineage import VerifiedInput
 from comity.attestation.state_machines.releases import version_decline
 from comity.attestation.state_machines.voucher_signing import vouched_state
 from comity.node.access_checks.request import permits_of
 from comity.node.api import key_routes, share_routes
-from comity.node.client import ActuationForm, NodeError, OutputForm, ReadForm, StartForm
-from comity.node.client.key_transport import KeysForm, Recipient, Unwrapper
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import VerificationForm
-from comity.node.core.service import Service
+from comity.node.client import MaterializationRequest, NodeError, OutputSpec, ReadRequest, StartRequest
+from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import VerificationRequest
+from comity.node.core.service import CoalitionService
 from comity.node.data_subjects.subject_client import permit_values
-from comity.node.node_dir.node_directory import Home
-from comity.node.node_dir.shared_files import SharedFiles
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.signing.context import now
-from comity.protocol.decision_inputs.vouchers import ToVouch, VoucherStatement
-from comity.protocol.exchange.file_ranges import AskFiles, split_answer
+from comity.protocol.decision_inputs.vouchers import VoucherCandidate, VoucherStatement
+from comity.protocol.exchange.file_ranges import FileRangeRequest, split_answer
 from comity.protocol.exchange.frames import (
-    AskVoucherFrame,
     ProblemFrame,
     RecordsFrame,
+    VoucherRequestFrame,
     decode_answer,
     encode_frame,
 )
 from comity.protocol.exchange.sealing import MAGIC
 from comity.steps.storage.disk.asset_folder import read_sidecar
 from comity.steps.storage.disk.sealed_files import sealed_at
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from command_line import comity as command
 from houses import hand_of
 from scripted import _CODE, copy, make
@@ -130,7 +130,7 @@ class ClearedClinic:
         return self
 
     def _watch(self, monkeypatch):
-        begin, ask = Service.__init__, key_routes._from_writer
+        begin, ask = CoalitionService.__init__, key_routes._from_writer
 
         def begun(service, core, runner):
             begin(service, core, runner)
@@ -141,7 +141,7 @@ class ClearedClinic:
             return await ask(service, writer, request)
 
         self._ask_writer = ask
-        monkeypatch.setattr(Service, "__init__", begun)
+        monkeypatch.setattr(CoalitionService, "__init__", begun)
         monkeypatch.setattr(key_routes, "_from_writer", asked)
 
     def run(self, function, *arguments):
@@ -206,7 +206,9 @@ class ClearedClinic:
         """The files of the clinic's own coalition."""
         own = self.services[NORTH, "home"].core.coalition.hex()
         return next(
-            home for home in Home(self.north.home).coalitions() if own.startswith(home.coalition.parent.name)
+            home
+            for home in NodeDirectory(self.north.home).coalitions()
+            if own.startswith(home.coalition.parent.name)
         )
 
     def next_epoch(self):
@@ -288,44 +290,46 @@ class ClearedClinic:
     def _drop_shared_file(self, version):
         """The node would release an approved result within a second, unless it lacks the file."""
         body = self.in_core(NORTH, "alliance", lambda core: core.holdings.get(bytes.fromhex(version)).body)
-        SharedFiles(Home(self.north.home).shared_files, 0).path_of(body).unlink()
+        SharedFileStore(NodeDirectory(self.north.home).shared_files, 0).path_of(body).unlink()
 
     def ask_for_permits(self):
         north = self.north
-        self.permit = north.step([OutputForm("summary", columns=["id"])], "regional")
-        self.begun = north.step([OutputForm("begun", columns=["id"])], "regional")
-        self.start_of_begun = north.bridge.start(StartForm(self.begun.intent, "begun")).start
+        self.permit = north.step([OutputSpec("summary", columns=["id"])], "regional")
+        self.begun = north.step([OutputSpec("begun", columns=["id"])], "regional")
+        self.start_of_begun = north.bridge.start(StartRequest(self.begun.intent, "begun")).start
         self.values_under = self.permit
 
     def _crossing(self, core):
         (head,) = core.store.heads(f"{NORTH}/regional", "", coalition=core.coalition)
         made = core.holdings.get(head.actuation)
-        state = vouched_state(core.holdings, core.holdings.governance(), Input(made, made.header.governance))
-        return ToVouch((made.id,), state, f"{SOUTH}/above", "study")
+        state = vouched_state(
+            core.holdings, core.holdings.governance(), VerifiedInput(made, made.header.governance)
+        )
+        return VoucherCandidate((made.id,), state, f"{SOUTH}/above", "study")
 
     # The uses. Each says whether the other side has received something.
 
     def tries(self, use):
         try:
             return bool(getattr(self, use)())
-        except (NodeError, Refused) as refusal:
+        except (NodeError, RequestRefusedError) as refusal:
             self.refusals[use] = str(refusal)
             return False
 
     def read(self):
         return self.north.bridge.read(
-            ReadForm("", "regional", self.content.digest, self.content.size)
+            ReadRequest("", "regional", self.content.digest, self.content.size)
         ).admitted
 
     def check(self):
         return self.north.bridge.keys(
-            KeysForm(Recipient(Unwrapper().public), to_check=self.versions.plain)
+            KeysRequest(Recipient(KeyUnwrapper().public), to_check=self.versions.plain)
         ).wrapped
 
     def _copy(self, asset, version):
         file, copies = (
             self.here.place / f"shared/{NORTH}/{asset}.parquet",
-            self.store.copies(NORTH, Slot((asset,))),
+            self.store.copies(NORTH, AssetPartition((asset,))),
         )
         shutil.rmtree(file.parent, ignore_errors=True)
         copies.make(self.north.bridge, version, None, read_sidecar(copies.own))
@@ -351,11 +355,11 @@ class ClearedClinic:
     def fetch(self, asset="regional"):
         """The institute's node asks for the file under the same permit. Only clearance may refuse it."""
         frame, service = self.frames[asset], self.services[INSTITUTE, "alliance"]
-        ask = AskFiles(frame.permit, frame.versions, records=frame.records)
+        ask = FileRangeRequest(frame.permit, frame.versions, records=frame.records)
         answer = self.run(share_routes._from_writer, service, NORTH, ask)
         if isinstance(answer, ProblemFrame):
             assert answer.code not in ("shared_file_missing", "version_replaced", "transfer_broken"), answer
-            raise Refused(answer.code, answer.detail)
+            raise RequestRefusedError(answer.code, answer.detail)
         return bytes(split_answer(answer, 0)[1]).startswith(MAGIC)
 
     def result_fetch(self):
@@ -388,22 +392,24 @@ class ClearedClinic:
         epoch, entries = service.core.holdings.epoch, (self.crossed.entry(ELSEWHERE),)
         ends = service.core.clock.now() + 3_600
         statement = VoucherStatement(epoch.coalition, epoch.id, ELSEWHERE, SOUTH, entries, ends, ())
-        answer = self.run(service.answer_of, NORTH, encode_frame(AskVoucherFrame(statement, (self.crossed,))))
+        answer = self.run(
+            service.answer_of, NORTH, encode_frame(VoucherRequestFrame(statement, (self.crossed,)))
+        )
         return bool(answer) and isinstance(decode_answer(answer), RecordsFrame)
 
     def rollback(self):
         reader = self.north.reader("home")
-        reader.verify_version(VerificationForm(self.versions.later, "failed"))
+        reader.verify_version(VerificationRequest(self.versions.later, "failed"))
         state = eventually(
             lambda: reader.said_of_version(self.versions.later)["state"].replace("promoted", "")
         )
         return state == "rolled_back" and reader.lineage("spare")["target"] == self.versions.earlier
 
     def start(self):
-        return self.north.bridge.start(StartForm(self.permit.intent, "summary")).start
+        return self.north.bridge.start(StartRequest(self.permit.intent, "summary")).start
 
     def finish(self):
-        form = ActuationForm(
+        form = MaterializationRequest(
             self.begun.intent, self.start_of_begun, "begun", "0" * 64, 1, "text/csv", columns=["id"]
         )
         return self.north.bridge.actuate(form).actuation

@@ -13,17 +13,23 @@ from attested import recognising, tell_devices
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.evaluation.adverse import ANCESTOR_FAILED, OUT_OF_DATE
-from comity.attestation.state_machines.record_set import Holdings
-from comity.attestation.state_machines.voter import AskArrived, SendVote
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.attestation.state_machines.voter import SendVote, VoteRequestArrived
 from comity.protocol.bodies.contradictions import proof_of
-from comity.protocol.bodies.execution import ColumnNote, Content, Item, ItemClass, Observation
+from comity.protocol.bodies.execution import (
+    ColumnAnnotation,
+    Content,
+    Observation,
+    OutputPartition,
+    PartitionGroup,
+)
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, REVIEWED
-from comity.protocol.decision_inputs.column_classes import ClassedColumns, column_key
+from comity.protocol.decision_inputs.column_classes import ClassifiedColumns, column_key
 from comity.protocol.decision_inputs.editions import BOUNDS, Edition
 from comity.protocol.decision_inputs.extracts import extract_of
-from comity.protocol.decision_inputs.vouchers import RecognisedEpoch
+from comity.protocol.decision_inputs.vouchers import RecognizedEpoch
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
@@ -200,9 +206,9 @@ def _plain(telling: _Telling) -> None:
         ("sent", True, True),
         ("sent-and-lost", False, True),
     ):
-        group = ItemClass(
+        group = PartitionGroup(
             asset=f"{NORTH}/plain/lasting/{run}",
-            items=(Item(generation=1),),
+            items=(OutputPartition(generation=1),),
             reversible=reversible,
             external_effect=external,
         )
@@ -223,9 +229,9 @@ def _parents(telling: _Telling) -> None:
     )
     parents = {1: (0,), 3: (1, 2), 5: (4,), 7: (3, 6)}
     groups = tuple(
-        ItemClass(
+        PartitionGroup(
             asset=f"{NORTH}/{name}",
-            items=(Item(generation=1),),
+            items=(OutputPartition(generation=1),),
             columns=COLUMNS if name == "released" else (),
             parents=parents.get(index, ()),
         )
@@ -358,7 +364,9 @@ def _checks(telling: _Telling) -> None:
     world = telling.world
     institute, north, south, board = (world[name] for name in (INSTITUTE, NORTH, SOUTH, BOARD))
     days = [
-        ItemClass(asset=f"{INSTITUTE}/plain/counted", items=(Item(generation=1, partition=day),))
+        PartitionGroup(
+            asset=f"{INSTITUTE}/plain/counted", items=(OutputPartition(generation=1, partition=day),)
+        )
         for day in ("monday", "tuesday")
     ]
     first, second = (
@@ -383,8 +391,8 @@ def _checks_by_an_agent(telling: _Telling) -> None:
     credential = institute.credential("agent/checker", kind="agent", actions=("observe",))
     own, versions = institute.node, list[bytes]()
     for kind in ("observation", "verification"):
-        counted = ItemClass(
-            asset=f"{INSTITUTE}/plain/counted", items=(Item(generation=1, partition=f"by-{kind}"),)
+        counted = PartitionGroup(
+            asset=f"{INSTITUTE}/plain/counted", items=(OutputPartition(generation=1, partition=f"by-{kind}"),)
         )
         made = institute.actuate(permit_of(world, institute.intent(groups=(counted,), run=kind))).id
         institute.node = institute.credentials["agent/checker"][0]
@@ -408,11 +416,11 @@ def _adverse(telling: _Telling) -> None:
     north = telling.world[NORTH]
     institute = telling.world[INSTITUTE]
     own = institute.actuate(permit_of(world, institute.intent("plain/own")))
-    mixed = ItemClass(
+    mixed = PartitionGroup(
         asset=f"{INSTITUTE}/plain/mixed",
         items=(
-            Item(generation=1, partition="a", inputs=(own.id,)),
-            Item(generation=1, partition="b", inputs=(telling.made,)),
+            OutputPartition(generation=1, partition="a", inputs=(own.id,)),
+            OutputPartition(generation=1, partition="b", inputs=(telling.made,)),
         ),
     )
     telling.ask(institute.intent(groups=(mixed,)))
@@ -447,7 +455,7 @@ def _contradictions(telling: _Telling) -> None:
     board.voter = type(board.voter)(board.node, board.holdings, START - 3600)
     (vote,) = [
         effect.vote
-        for effect in board.voter.handle(START, AskArrived(tracked.ask.record, tracked.attached))
+        for effect in board.voter.handle(START, VoteRequestArrived(tracked.ask.record, tracked.attached))
         if isinstance(effect, SendVote)
     ]
     board.holdings.admit([vote])
@@ -570,9 +578,9 @@ def _salted(telling: _Telling) -> None:
 def _begun_together(telling: _Telling) -> None:
     """Inputs under a start of many partitions, which covers them or not."""
     world, institute = telling.world, telling.world[INSTITUTE]
-    items = tuple(Item(generation=1, partition=day) for day in ("1", "2", "3"))
+    items = tuple(OutputPartition(generation=1, partition=day) for day in ("1", "2", "3"))
     for run, last in (("covered", "2"), ("beyond", "1")):
-        group = ItemClass(asset=f"{INSTITUTE}/plain/{run}", items=items)
+        group = PartitionGroup(asset=f"{INSTITUTE}/plain/{run}", items=items)
         permit = permit_of(world, institute.intent(groups=(group,), run=run))
         made = institute.actuate(permit, last=last, partition="2")
         telling.ask(institute.intent("plain/next", inputs=(made.id,), run=run))
@@ -582,19 +590,22 @@ def _followed(telling: _Telling) -> None:
     """Columns that one asset classes, in tables that nobody classed."""
     north = telling.world[NORTH]
 
-    def output(name: str, *columns: str, **more: Any) -> ItemClass:
-        return ItemClass(f"{NORTH}/{name}", (Item(generation=1),), columns, **more)
+    def output(name: str, *columns: str, **more: Any) -> PartitionGroup:
+        return PartitionGroup(f"{NORTH}/{name}", (OutputPartition(generation=1),), columns, **more)
 
-    def made(group: ItemClass, **changes: Any) -> tuple[bytes]:
+    def made(group: PartitionGroup, **changes: Any) -> tuple[bytes]:
         return (
             north.actuate(permit_of(telling.world, north.intent(groups=(group,), run="made")), **changes).id,
         )
 
-    def ask(run: str, *groups: ItemClass) -> None:
+    def ask(run: str, *groups: PartitionGroup) -> None:
         telling.ask(north.intent(groups=groups, purpose="survival_study", run=run))
 
     source = made(output("classed", "AGE", "inst", "time", "Größe"))
-    notes = (ColumnNote("sex", sources=("inst",)), ColumnNote("status", ("quasi_identifier", "plain")))
+    notes = (
+        ColumnAnnotation("sex", sources=("inst",)),
+        ColumnAnnotation("status", ("quasi_identifier", "plain")),
+    )
     ask(
         "followed",
         output("plain/declared", "age", "time", "sex", "status", "GRÖSSE", inputs=source, column_notes=notes),
@@ -615,7 +626,7 @@ def _followed(telling: _Telling) -> None:
         content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=names)
         read, renamed = (
             made(output("plain/unnamed"), content=content),
-            (ColumnNote("z", sources=("zip code",)),),
+            (ColumnAnnotation("z", sources=("zip code",)),),
         )
         ask(
             "named",
@@ -624,8 +635,8 @@ def _followed(telling: _Telling) -> None:
             output("named/listed", "zip_code", "born"),
         )
         ask("after-named", output("plain/after-named", inputs=made(output("named/listed", "zip_code"))))
-    stated = tuple(ColumnNote(name, ("stated",)) for name in _WIDE)
-    many = tuple(ColumnNote("x", (f"class{n}",)) for n in range(TERMS_MAX + 1))
+    stated = tuple(ColumnAnnotation(name, ("stated",)) for name in _WIDE)
+    many = tuple(ColumnAnnotation("x", (f"class{n}",)) for n in range(TERMS_MAX + 1))
     groups = (
         output("wide", *_WIDE),
         output("plain/wide", column_notes=stated),
@@ -642,7 +653,7 @@ def _followed(telling: _Telling) -> None:
 def _crossed(telling: _Telling) -> None:
     """Data that only another coalition of the writer has records of."""
     north = telling.world[NORTH]
-    quasi = (ClassedColumns("quasi_identifier", keys=column_key("inst")),)
+    quasi = (ClassifiedColumns("quasi_identifier", keys=column_key("inst")),)
     small = (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
     crossings = {
         "plain": crossing(NORTH),
@@ -654,8 +665,8 @@ def _crossed(telling: _Telling) -> None:
         "preview": crossing(NORTH, realm="preview/pr-1"),
     }
     for run, variant in crossings.items():
-        group = ItemClass(
-            f"{NORTH}/plain/crossed", (Item(generation=1),), ("inst", "time"), crossings=(variant,)
+        group = PartitionGroup(
+            f"{NORTH}/plain/crossed", (OutputPartition(generation=1),), ("inst", "time"), crossings=(variant,)
         )
         telling.ask(north.intent(groups=(group,), purpose="survival_study", run=run))
 
@@ -663,8 +674,8 @@ def _crossed(telling: _Telling) -> None:
 def _extracts(telling: _Telling) -> None:
     """An extract of a partner's asset, and tables that are made from an extract."""
     north, name = telling.world[NORTH], extract_of(NORTH, f"{SOUTH}/classed")
-    extract = ItemClass(name, (Item(generation=1),), ("inst", "time"))
-    child = ItemClass(f"{NORTH}/plain/child", (Item(generation=1),), parents=(0,))
+    extract = PartitionGroup(name, (OutputPartition(generation=1),), ("inst", "time"))
+    child = PartitionGroup(f"{NORTH}/plain/child", (OutputPartition(generation=1),), parents=(0,))
     telling.ask(north.intent(groups=(extract, child), purpose="survival_study", run="extract"))
     made = north.actuate(permit_of(telling.world, north.intent(groups=(extract,), run="promoted")))
     telling.ask(north.intent("plain/of_extract", inputs=(made.id,), run="of-extract"))
@@ -676,9 +687,11 @@ def _replaced(telling: _Telling) -> None:
     if telling.edition >= Edition.FIFTH:
         north, notes = (
             telling.world[NORTH],
-            (ColumnNote("site", copy_of=("INST",)), ColumnNote("t", copy_of=("time",))),
+            (ColumnAnnotation("site", copy_of=("INST",)), ColumnAnnotation("t", copy_of=("time",))),
         )
-        group = ItemClass(f"{NORTH}/replaced", (Item(1),), ("inst", "site", "t"), column_notes=notes)
+        group = PartitionGroup(
+            f"{NORTH}/replaced", (OutputPartition(1),), ("inst", "site", "t"), column_notes=notes
+        )
         telling.ask(north.intent(groups=(group,), run="copied"))
 
 
@@ -690,13 +703,15 @@ def _exports(telling: _Telling) -> None:
         permit_of(telling.world, north.intent("plain/people", run="people")), content=content
     )
     notes = (
-        ColumnNote("contact", sources=("email",), copy_of=("email",)),
-        *(ColumnNote(name, sources=("work_email",)) for name in ("login", "mean_age")),
+        ColumnAnnotation("contact", sources=("email",), copy_of=("email",)),
+        *(ColumnAnnotation(name, sources=("work_email",)) for name in ("login", "mean_age")),
     )
 
-    def export(name: str, *columns: str, listed: bool = True) -> ItemClass:
+    def export(name: str, *columns: str, listed: bool = True) -> PartitionGroup:
         asset = f"{NORTH}/exports/{name}"
-        return ItemClass(asset, (Item(1),), columns, (source.id,), column_notes=notes, listed=listed)
+        return PartitionGroup(
+            asset, (OutputPartition(1),), columns, (source.id,), column_notes=notes, listed=listed
+        )
 
     lists = (export(name, *_LISTED, "notes") for name in ("listed", "decided", "by_class"))
     telling.ask(north.intent(groups=(export("unlisted"), *lists, export("any", listed=False)), run="exports"))
@@ -730,7 +745,9 @@ def _reviews(telling: _Telling) -> None:
     groups = []
     for name, claims in stories.items():
         source = sha256(name.encode())
-        groups.append(ItemClass(f"{NORTH}/plain/{name}", (Item(generation=1),), source=source))
+        groups.append(
+            PartitionGroup(f"{NORTH}/plain/{name}", (OutputPartition(generation=1),), source=source)
+        )
         north.holdings.admit([north.about_code(who, claim, source) for who, claim in claims])
     telling.ask(north.intent(groups=tuple(groups), run="reviews"))
     measured = north.intent(groups=(groups[3], groups[6]), run="reviews-measured")
@@ -755,7 +772,7 @@ def _vouched(telling: _Telling) -> None:
     institute = world[INSTITUTE]
     telling.ask(institute.intent("shared/pooled", inputs=[made.id], run="pooled"))
     telling.ask(institute.intent("shared/of-nothing", run="of-nothing"))
-    newer = RecognisedEpoch(NO_SALT, successor(region, START - 10).encoded())
+    newer = RecognizedEpoch(NO_SALT, successor(region, START - 10).encoded())
     brought = world[BOARD].node.write("recognised_epoch", newer, START, subject=(region.genesis.id,))
     for name in world.members.keys() - {INSTITUTE}:
         world[name].holdings.admit([brought])
@@ -773,7 +790,7 @@ def _epochs(telling: _Telling) -> None:
     telling.ask(institute.intent("plain/superseded", inputs=(late.id,)))
 
 
-def _everything(world: World) -> Holdings:
+def _everything(world: World) -> RecordSet:
     """One member that holds what all of them hold."""
     holdings = world[BOARD].holdings
     for name in world.members:

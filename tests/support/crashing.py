@@ -12,19 +12,31 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
-from comity.attestation.state_machines.record_set import Holdings
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import ActuationForm, OutputForm, StartForm, StepAnswer, StepForm
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import (
+    MaterializationRequest,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
+)
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
-from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.outgoing import OutgoingRecords, OutgoingVoteRequest, ScheduledWakeup
 from comity.node.core.peer_requests import answer_peer, head_records
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.execution import materializations, starts
 from comity.protocol.errors import StoreError
-from comity.protocol.exchange.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
+from comity.protocol.exchange.frames import (
+    OfferFrame,
+    VoteFrame,
+    VoteRequestFrame,
+    decode_answer,
+    decode_request,
+)
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
@@ -126,11 +138,11 @@ class Story:
     begun: bool = False
     wakes: list[tuple[float, str]] = field(default_factory=list)
     carried: deque[tuple[str, Any]] = field(default_factory=deque)
-    asked: list[OutgoingAsk] = field(default_factory=list)
+    asked: list[OutgoingVoteRequest] = field(default_factory=list)
     behind: dict[str, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.auditor = Holdings(ENGINES)
+        self.auditor = RecordSet(ENGINES)
         self.auditor.adopt(self.world.genesis)
         self.auditor.admit(self.world.common)
         for name in self.world.members:
@@ -142,7 +154,7 @@ class Story:
 
     def core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
         member = self.world[name]
-        identity = Identity(name, f"spiffe://{name}/node/n1", member.node)
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", member.node)
         return CoalitionCore(
             identity,
             self.stores[name],
@@ -170,7 +182,7 @@ class Story:
             self.come_back(name)
             return None
         for item in left:
-            if isinstance(item, Wake):
+            if isinstance(item, ScheduledWakeup):
                 self.wakes.append((item.at + self.behind.get(name, 0), name))
             else:
                 self.carried.append((name, item))
@@ -225,14 +237,14 @@ class Story:
     def carry(self, sender: str, item: Any) -> None:
         """One message to all that it is for, each answer back. The sender may die between two of them."""
         match item:
-            case OutgoingAsk():
+            case OutgoingVoteRequest():
                 self.hear(item.frame())
                 self.asked.append(item)
                 for member in item.members:
                     if not self.lives(sender):
                         return
                     self.ask(sender, member, item)
-            case OutgoingOffer():
+            case OutgoingRecords():
                 self.hear(item.frame)
                 for member in item.members:
                     if not self.lives(sender):
@@ -250,7 +262,7 @@ class Story:
             return False
         return True
 
-    def ask(self, sender: str, member: str, item: OutgoingAsk) -> None:
+    def ask(self, sender: str, member: str, item: OutgoingVoteRequest) -> None:
         if member == sender:
             self.at(sender, lambda core: core.vote_for_self(item))
             return
@@ -272,7 +284,7 @@ class Story:
 
     def hear(self, frame: bytes) -> None:
         request = decode_request(frame)
-        if isinstance(request, AskFrame):
+        if isinstance(request, VoteRequestFrame):
             self.auditor.admit(map(decode_record, (*request.records, request.ask)))
         elif isinstance(request, OfferFrame):
             self.auditor.admit(map(decode_record, request.records))
@@ -284,15 +296,15 @@ class Story:
 
     def make(self, name: str, asset: str, run: str) -> None:
         """Ask for a step, start it and say what it made, as the bridge does: again whatever got no answer."""
-        form = StepForm(
+        form = StepRequest(
             orchestrator="dagster",
             run=run,
             step=asset,
             job="job",
             code=sha256(b"code").hex(),
-            outputs=[OutputForm(asset=asset)],
+            outputs=[OutputSpec(asset=asset)],
         )
-        defaults = credentials_and_tickets.Defaults(
+        defaults = credentials_and_tickets.StepDefaults(
             "care", self.world[name].credentials["automation/main"][1].id
         )
         for _ in range(20):
@@ -306,22 +318,24 @@ class Story:
                 return
         raise AssertionError(f"it is never made: {self.victim} {self.death} at {self.dies_at}")
 
-    def stands(self, name: str, answer: StepAnswer) -> str:
+    def stands(self, name: str, answer: StepResponse) -> str:
         """Where an intent stands; empty where its node has forgotten it."""
         tracked = self.cores[name].requester.tracked(bytes.fromhex(answer.intent))
         return tracked.standing if tracked is not None else ""
 
-    def work(self, name: str, answer: StepAnswer) -> bool:
+    def work(self, name: str, answer: StepResponse) -> bool:
         """Whether the output is made. What was forgotten, or is another's, is asked for again."""
         try:
             current = self.at(name, lambda core: decisions.answer(core, bytes.fromhex(answer.intent)))
             if current is None or not current.outputs:
                 return False
             output = current.outputs[0]
-            begun = self.at(name, lambda core: starts.start(core, StartForm(answer.intent, output.asset, "")))
+            begun = self.at(
+                name, lambda core: starts.start(core, StartRequest(answer.intent, output.asset, ""))
+            )
             if begun is None:
                 return False
-            form = ActuationForm(
+            form = MaterializationRequest(
                 intent=answer.intent,
                 start=begun.start,
                 asset=output.asset,
@@ -332,7 +346,7 @@ class Story:
                 media_type="text/csv",
             )
             done = self.at(name, lambda core: materializations.actuate(core, form))
-        except Refused as exc:
+        except RequestRefusedError as exc:
             # Made before the crash, and recorded: the bridge finds that out at its next read.
             return exc.code in ("permit_used", "slot_taken")
         if done is None:

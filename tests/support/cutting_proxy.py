@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from comity.node.client import WorkerAccess
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 
 Cut = Literal["before", "after", "within"]
 """`before` the node gets the request, `after` it has answered, or `within` its answer."""
@@ -27,7 +27,7 @@ class CuttingProxy:
     """Passes requests on, unless `cuts` has something for them."""
 
     access: WorkerAccess
-    home: Home
+    home: NodeDirectory
     cuts: deque[Cut] = field(default_factory=deque)
     arrived: list[str] = field(default_factory=list)
     """The requests that the node has answered."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from comity.steps.dbt.internals import Model
+from comity.steps.dbt.internals import DbtModel
 
 
 class Settings(dict[str, Any]):
@@ -25,7 +25,7 @@ class Adapted:
         self.cursor.execute(sql)
         return self.cursor
 
-    def model(self, sql: str, *, exists: bool = False, **settings: str) -> Model:
+    def model(self, sql: str, *, exists: bool = False, **settings: str) -> DbtModel:
         def logged(sql: str) -> tuple[None, Any]:
             self.logged.append(sql)
             return None, self.run(sql)
@@ -49,7 +49,7 @@ class Adapted:
             config=Settings(settings),
             contract=SimpleNamespace(enforced=False),
         )
-        return Model(
+        return DbtModel(
             adapter,
             node,
             {"pre_hooks": [], "should_full_refresh": lambda: False, "model": {}, "graph": {"nodes": {}}},

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from comity.node.client import PermittedOutput
-from comity.steps.dbt.plan import BuiltModel, Plan, Results, write_plan
+from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, write_plan
 from dbt_processes import HELD, run_dbt
 
 PROJECT = """\
@@ -44,7 +44,7 @@ class GovernedRun:
     ) -> None:
         plan, results = project / "plan.json", project / "results.jsonl"
         results.unlink(missing_ok=True)
-        write_plan(plan, Plan(dict(models), list(left_out), str(results)))
+        write_plan(plan, DbtPlan(dict(models), list(left_out), str(results)))
         done = run_dbt(
             [*HELD, str(plan), *arguments, "--log-format", "json", "--debug"],
             project,
@@ -53,7 +53,7 @@ class GovernedRun:
         )
         self.status = done.returncode
         self.output = done.stdout.decode()
-        self.built: dict[str, BuiltModel] = Results(results).so_far()
+        self.built: dict[str, ModelResult] = ModelResultsFile(results).so_far()
         self.results = self._results()
 
     def _results(self) -> dict[str, tuple[str, str]]:

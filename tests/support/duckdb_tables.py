@@ -14,11 +14,11 @@ import pyarrow as pa
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, WrittenTable
 from comity.steps.storage.duckdb.storage import DuckDBStorage
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from dagster_runs import failure, materialize
 from fake_node import FakeNode
 
-RELEASED = Slot(("released",))
+RELEASED = AssetPartition(("released",))
 EVERY_TYPE = pa.table(
     {
         "b": pa.array([True, None, False]),

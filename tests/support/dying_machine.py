@@ -38,13 +38,13 @@ import trio
 import comity.gossip.libp2p_transport
 import comity.node.api.app  # noqa: F401  # each forked process would import these again
 from api_calls import equip, step
-from comity.node.client import ActuationForm, NodeError, StartForm
+from comity.node.client import MaterializationRequest, NodeError, StartRequest
 from comity.node.coalition.cards import write_card
 from comity.node.node_dir import worker_tokens
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
-from comity.node.run import Ready, read_home_contents, run_node
-from comity.node.store.agent_requests import AgentRequest, AgentRequests
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import NodeReadyInfo, read_home_contents, run_node
+from comity.node.store.agent_requests import AgentRequest, AgentRequestStore
 from comity.node.store.queries import Store
 from comity.node.telemetry.log_lines import configure_log
 from comity.protocol.serialization.body_decoding import decode_body
@@ -99,14 +99,14 @@ class Volume:
         self._mount()
 
 
-def check_files(volume: Volume, home: Home) -> None:
+def check_files(volume: Volume, home: NodeDirectory) -> None:
     """A write, a rename and a commit are lost without a sync. A revoked token and an agent's call are not lost."""
     before, after, data = (volume.path / name for name in ("before", "after", "data"))
     data.write_text("synced")
     before.touch()
     worker_tokens.issue(home, "etl", ("*/**",), "production", 1, 2)
     with (
-        closing(AgentRequests(home.agent_requests, 1)) as calls,
+        closing(AgentRequestStore(home.agent_requests, 1)) as calls,
         closing(sqlite3.connect(volume.path / "table", isolation_level=None)) as table,
     ):
         table.executescript("PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; CREATE TABLE t (n)")
@@ -130,7 +130,7 @@ def check_files(volume: Volume, home: Home) -> None:
         )
 
 
-def live(home: Home, number: int, pipe: Connection) -> None:
+def live(home: NodeDirectory, number: int, pipe: Connection) -> None:
     """Run the node under another host name. Every second machine also has another boot id.
 
     The clock says that the process began a minute ago. So the margin after a start protects nothing, as on a machine
@@ -179,7 +179,7 @@ class Trial:
     """
 
     volume: Volume
-    home: Home
+    home: NodeDirectory
     partners: dict[str, RunningHouse]
     pipe: Connection
     random: Random
@@ -211,10 +211,12 @@ class Trial:
         assert answer.outcome == ("refuse" if is_refused else "execute"), answer
         told.add(bytes.fromhex(answer.intent))
         for output in answer.outputs:
-            started = client.start(StartForm(answer.intent, output.asset)).start
+            started = client.start(StartRequest(answer.intent, output.asset)).start
             told.add(bytes.fromhex(started))
             digest = sha256(started.encode()).hex()
-            done = client.actuate(ActuationForm(answer.intent, started, output.asset, digest, 1, "text/csv"))
+            done = client.actuate(
+                MaterializationRequest(answer.intent, started, output.asset, digest, 1, "text/csv")
+            )
             told.add(bytes.fromhex(done.actuation))
 
     async def decide_until_killed(self, house: RunningHouse, life: int) -> None:
@@ -280,7 +282,7 @@ class Trial:
             assert not [member for member in status["members"] if member["misbehaviour"]["count"]]
 
 
-def check_nothing_contradicted(homes: list[Home]) -> None:
+def check_nothing_contradicted(homes: list[NodeDirectory]) -> None:
     said: dict[tuple[Any, ...], bytes] = {}
     for home in homes:
         wanted = [i for i, kind in ids_in(home.store).items() if kind in SAID_ONCE]
@@ -291,8 +293,8 @@ def check_nothing_contradicted(homes: list[Home]) -> None:
                 assert said.setdefault(slot, record.id) == record.id, f"two records for {slot}"
 
 
-async def run_partner(home: Home, *, task_status: trio.TaskStatus[RunningHouse]) -> None:
-    def ready(readiness: Ready) -> None:
+async def run_partner(home: NodeDirectory, *, task_status: trio.TaskStatus[RunningHouse]) -> None:
+    def ready(readiness: NodeReadyInfo) -> None:
         task_status.started(RunningHouse(home, readiness, stop, trio.Event()))
 
     stop = trio.Event()

@@ -22,37 +22,37 @@ from typing import Any, TypeVar
 import msgspec
 
 from comity.node.client.column_schemas import ComparedColumns
-from comity.node.client.governance_schemas import ReleaseAnswer, ReleaseForm
+from comity.node.client.governance_schemas import ReleaseRequest, ReleaseResponse
 from comity.node.client.launch_schemas import (
-    EndedRunAnswer,
-    EndedRunForm,
-    LaunchAnswer,
-    LaunchForm,
-    RunStanding,
-    StandingsForm,
+    AbandonRunRequest,
+    AbandonRunResponse,
+    HeldRunStatus,
+    LaunchRequest,
+    LaunchResponse,
+    RunStatusRequest,
 )
-from comity.node.client.problems import Problem
+from comity.node.client.problems import ErrorResponse
 from comity.node.client.step_schemas import (
-    ActuationAnswer,
-    ActuationForm,
-    CheckAnswer,
-    CheckForm,
-    DiscardAnswer,
-    DiscardForm,
-    ExplainAnswer,
-    GovernanceForm,
+    CheckRequest,
+    CheckResponse,
+    CodedReason,
+    DiscardRequest,
+    DiscardResponse,
+    ExplainResponse,
+    GovernanceSummary,
+    MaterializationRequest,
+    MaterializationResponse,
     PartnerAsset,
     PermittedOutput,
-    PublishedForm,
-    ReadAnswer,
-    ReadForm,
-    RefusalAnswer,
-    RefusalForm,
-    StartAnswer,
-    StartForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
+    PublicationRequest,
+    ReadRequest,
+    ReadResponse,
+    RefusalRequest,
+    RefusalResponse,
+    StartRequest,
+    StartResponse,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.intents.runs.launches import step_form
 
@@ -60,7 +60,7 @@ MEMBER = "clinic-north.example"
 TOKEN = "bridge-token-of-the-fake"
 
 F = TypeVar("F")
-Decide = Callable[[StepForm], StepAnswer]
+Decide = Callable[[StepRequest], StepResponse]
 
 
 class Refusal(Exception):  # noqa: N818  # an answer of the API, not an error of the fake
@@ -69,16 +69,16 @@ class Refusal(Exception):  # noqa: N818  # an answer of the API, not an error of
     def __init__(self, status: int, code: str, message: str = "scripted", hint: str = "") -> None:
         super().__init__(code)
         self.status = status
-        self.problem = Problem(code=code, message=message, hint=hint)
+        self.problem = ErrorResponse(code=code, message=message, hint=hint)
 
 
-def ungoverned(form: StepForm) -> StepAnswer:
-    return StepAnswer(intent="", outcome="ungoverned")
+def ungoverned(form: StepRequest) -> StepResponse:
+    return StepResponse(intent="", outcome="ungoverned")
 
 
-def execute(form: StepForm) -> StepAnswer:
+def execute(form: StepRequest) -> StepResponse:
     """Everything that the step asked for."""
-    return StepAnswer(
+    return StepResponse(
         intent=intent_of(form),
         outcome="execute",
         records_unbound=True,
@@ -97,10 +97,10 @@ def execute(form: StepForm) -> StepAnswer:
     )
 
 
-def restricted(columns: list[str], *obligations: TermForm) -> Decide:
+def restricted(columns: list[str], *obligations: CodedReason) -> Decide:
     """Only these columns, under these obligations."""
 
-    def decide(form: StepForm) -> StepAnswer:
+    def decide(form: StepRequest) -> StepResponse:
         answer = execute(form)
         outputs = [
             replace(each, mode="restrict", columns=columns, all_columns=False, obligations=list(obligations))
@@ -111,27 +111,27 @@ def restricted(columns: list[str], *obligations: TermForm) -> Decide:
     return decide
 
 
-def refused(form: StepForm) -> StepAnswer:
-    return StepAnswer(
+def refused(form: StepRequest) -> StepResponse:
+    return StepResponse(
         intent=intent_of(form),
         outcome="refuse",
         causes=[
-            TermForm("purpose_not_allowed", {"purpose": "marketing"}, "p1", "the purpose is not allowed")
+            CodedReason("purpose_not_allowed", {"purpose": "marketing"}, "p1", "the purpose is not allowed")
         ],
         votes={"clinic-south.example": "refuse", "board.example": "silent"},
     )
 
 
-def deferred(form: StepForm) -> StepAnswer:
-    return StepAnswer(
+def deferred(form: StepRequest) -> StepResponse:
+    return StepResponse(
         intent=intent_of(form),
         outcome="defer",
-        needs=[TermForm("approval", {"class": "health/dpo"}, "p2", "an approval by health/dpo")],
+        needs=[CodedReason("approval", {"class": "health/dpo"}, "p2", "an approval by health/dpo")],
         votes={"clinic-south.example": "defer"},
     )
 
 
-def intent_of(form: StepForm) -> str:
+def intent_of(form: StepRequest) -> str:
     """The fake's intent ids are the step's name in hex, so that a failing test can be read."""
     return form.step.encode().hex().ljust(64, "0")[:64]
 
@@ -146,20 +146,20 @@ class FakeNode:
     home: Path
     decisions: dict[str, Decide | list[Decide]] = field(default_factory=dict)
     otherwise: Decide = ungoverned
-    starts: list[Callable[[StartForm], StartAnswer]] = field(default_factory=list)
+    starts: list[Callable[[StartRequest], StartResponse]] = field(default_factory=list)
     published: list[PartnerAsset] = field(default_factory=list)
     calls: list[tuple[str, Any]] = field(default_factory=list)
     ledger: dict[tuple[str, str], tuple[str, str]] = field(default_factory=dict)
-    on_read: Callable[[ReadForm], None] | None = None
+    on_read: Callable[[ReadRequest], None] | None = None
     """Called while a read is verified."""
-    on_check: Callable[[CheckForm], None] | None = None
+    on_check: Callable[[CheckRequest], None] | None = None
     """Called while the result of a check is recorded."""
-    releases: Callable[[ReleaseForm], ReleaseAnswer] = lambda _: ReleaseAnswer(allowed=True)
+    releases: Callable[[ReleaseRequest], ReleaseResponse] = lambda _: ReleaseResponse(allowed=True)
     """Whether partners may get a copy."""
     raw: bytes | None = None
     """An answer to everything, instead of a right one."""
     status: int = 200
-    runs: dict[str, dict[str, StepForm]] = field(default_factory=dict)
+    runs: dict[str, dict[str, StepRequest]] = field(default_factory=dict)
     """The steps of every run that was asked for before its launch."""
     remembered: list[str] = field(default_factory=list)
     """What it answers when it is asked which runs it remembers as held."""
@@ -167,7 +167,7 @@ class FakeNode:
     """The run that it says waits for the same as a recurring one."""
     stands: dict[str, Any] = field(default_factory=dict)
     """Where a run stands, in place of what its steps say."""
-    _forms: dict[str, StepForm] = field(default_factory=dict)
+    _forms: dict[str, StepRequest] = field(default_factory=dict)
 
     @property
     def socket(self) -> Path:
@@ -178,33 +178,33 @@ class FakeNode:
         return [each for where, each in self.calls if where == path and isinstance(each, form)]
 
     @property
-    def steps(self) -> list[StepForm]:
-        return self.said("/v1/steps", StepForm)
+    def steps(self) -> list[StepRequest]:
+        return self.said("/v1/steps", StepRequest)
 
     @property
-    def launches(self) -> list[LaunchForm]:
-        return self.said("/v1/launches", LaunchForm)
+    def launches(self) -> list[LaunchRequest]:
+        return self.said("/v1/launches", LaunchRequest)
 
     @property
     def ended(self) -> list[str]:
         """The runs of which it was told that they will not go on."""
-        return [form.run for form in self.said("/v1/launches/ended", EndedRunForm)]
+        return [form.run for form in self.said("/v1/launches/ended", AbandonRunRequest)]
 
     @property
-    def actuations(self) -> list[ActuationForm]:
-        return self.said("/v1/actuations", ActuationForm)
+    def actuations(self) -> list[MaterializationRequest]:
+        return self.said("/v1/actuations", MaterializationRequest)
 
     @property
-    def discards(self) -> list[DiscardForm]:
-        return self.said("/v1/discards", DiscardForm)
+    def discards(self) -> list[DiscardRequest]:
+        return self.said("/v1/discards", DiscardRequest)
 
     @property
-    def checks(self) -> list[CheckForm]:
-        return self.said("/v1/checks", CheckForm)
+    def checks(self) -> list[CheckRequest]:
+        return self.said("/v1/checks", CheckRequest)
 
     @property
-    def reads(self) -> list[ReadForm]:
-        return self.said("/v1/reads", ReadForm)
+    def reads(self) -> list[ReadRequest]:
+        return self.said("/v1/reads", ReadRequest)
 
     def governs(self, *patterns: str) -> None:
         """Write down what signed policy governs, as a node does when it starts."""
@@ -247,19 +247,19 @@ class FakeNode:
             self.calls.append((path.partition("?")[0], None))
             return self.published
         routes: dict[str, tuple[type, Callable[[Any], object]]] = {
-            "/v1/steps": (StepForm, self._step),
-            "/v1/explanations": (StepForm, self._explain),
-            "/v1/launches": (LaunchForm, self._launch),
-            "/v1/launches/standings": (StandingsForm, self._standings),
-            "/v1/launches/ended": (EndedRunForm, self._ended),
-            "/v1/starts": (StartForm, self._start),
-            "/v1/actuations": (ActuationForm, self._actuate),
-            "/v1/discards": (DiscardForm, self._discard),
-            "/v1/publications": (PublishedForm, self._publish),
-            "/v1/refusals": (RefusalForm, lambda _: RefusalAnswer(0)),
-            "/v1/releases": (ReleaseForm, self.releases),
-            "/v1/checks": (CheckForm, self._check),
-            "/v1/reads": (ReadForm, self._read),
+            "/v1/steps": (StepRequest, self._step),
+            "/v1/explanations": (StepRequest, self._explain),
+            "/v1/launches": (LaunchRequest, self._launch),
+            "/v1/launches/standings": (RunStatusRequest, self._standings),
+            "/v1/launches/ended": (AbandonRunRequest, self._ended),
+            "/v1/starts": (StartRequest, self._start),
+            "/v1/actuations": (MaterializationRequest, self._actuate),
+            "/v1/discards": (DiscardRequest, self._discard),
+            "/v1/publications": (PublicationRequest, self._publish),
+            "/v1/refusals": (RefusalRequest, lambda _: RefusalResponse(0)),
+            "/v1/releases": (ReleaseRequest, self.releases),
+            "/v1/checks": (CheckRequest, self._check),
+            "/v1/reads": (ReadRequest, self._read),
         }
         if path not in routes or method != "POST":
             raise Refusal(404, "not_found")
@@ -268,65 +268,65 @@ class FakeNode:
         self.calls.append((path, form))
         return act(form)
 
-    def _decide(self, form: StepForm) -> StepAnswer:
+    def _decide(self, form: StepRequest) -> StepResponse:
         script = self.decisions.get(form.step, self.otherwise)
         if isinstance(script, list):
             script = script.pop(0) if len(script) > 1 else script[0]
         return script(form)
 
-    def _step(self, form: StepForm) -> StepAnswer:
+    def _step(self, form: StepRequest) -> StepResponse:
         answer = self._decide(form)
         self._forms[answer.intent] = form
         return answer
 
-    def _launch(self, form: LaunchForm) -> LaunchAnswer:
+    def _launch(self, form: LaunchRequest) -> LaunchResponse:
         now = [step_form(form, unit) for unit in form.steps]
         self.runs.setdefault(form.run, {}).update({each.step: each for each in now})
         later = [self._explain(step_form(form, unit)) for unit in form.later]
         held_already = self.held_already if form.recurring and form.run != self.held_already else ""
-        return LaunchAnswer([self._step(each) for each in now], later, held_already)
+        return LaunchResponse([self._step(each) for each in now], later, held_already)
 
-    def _ended(self, form: EndedRunForm) -> EndedRunAnswer:
+    def _ended(self, form: AbandonRunRequest) -> AbandonRunResponse:
         if form.run in self.remembered:
             self.remembered.remove(form.run)
-        return EndedRunAnswer([])
+        return AbandonRunResponse([])
 
-    def _standings(self, form: StandingsForm) -> list[RunStanding]:
-        found: list[RunStanding] = []
+    def _standings(self, form: RunStatusRequest) -> list[HeldRunStatus]:
+        found: list[HeldRunStatus] = []
         for run in form.runs:
             steps = {name: self._decide(each) for name, each in self.runs.get(run, {}).items()}
             waits = any(said.outcome in ("defer", "held") for said in steps.values())
             word: Any = "waits" if waits else "decided" if steps else "unknown"
-            found.append(RunStanding(run, self.stands.get(run, word), steps))
+            found.append(HeldRunStatus(run, self.stands.get(run, word), steps))
         return found
 
-    def _explain(self, form: StepForm) -> ExplainAnswer:
+    def _explain(self, form: StepRequest) -> ExplainResponse:
         answer = self._decide(form)
-        return ExplainAnswer(outcome=answer.outcome, causes=answer.causes, needs=answer.needs)
+        return ExplainResponse(outcome=answer.outcome, causes=answer.causes, needs=answer.needs)
 
-    def _start(self, form: StartForm) -> StartAnswer:
+    def _start(self, form: StartRequest) -> StartResponse:
         if self.starts:
             return self.starts.pop(0)(form)
-        return StartAnswer("57" * 32, 1, also=[StartAnswer("57" * 32, 1) for _ in form.also])
+        return StartResponse("57" * 32, 1, also=[StartResponse("57" * 32, 1) for _ in form.also])
 
-    def _publish(self, form: PublishedForm) -> GovernanceForm:
-        return GovernanceForm(1, "production", [MEMBER], "care", 0, data_classes=["health"])
+    def _publish(self, form: PublicationRequest) -> GovernanceSummary:
+        return GovernanceSummary(1, "production", [MEMBER], "care", 0, data_classes=["health"])
 
-    def _actuate(self, form: ActuationForm) -> ActuationAnswer:
+    def _actuate(self, form: MaterializationRequest) -> MaterializationResponse:
         actuation = f"{len(self.ledger):064x}"
         self.ledger[form.asset, form.partition] = (form.digest, actuation)
         sidecar = json.dumps({"asset": form.asset, "digest": form.digest, "actuation": actuation})
-        return ActuationAnswer(actuation, base64.b64encode(sidecar.encode()).decode())
+        return MaterializationResponse(actuation, base64.b64encode(sidecar.encode()).decode())
 
-    def _discard(self, form: DiscardForm) -> DiscardAnswer:
-        return DiscardAnswer("5a" * 32, "fa" * 32)
+    def _discard(self, form: DiscardRequest) -> DiscardResponse:
+        return DiscardResponse("5a" * 32, "fa" * 32)
 
-    def _check(self, form: CheckForm) -> CheckAnswer:
+    def _check(self, form: CheckRequest) -> CheckResponse:
         if self.on_check is not None:
             self.on_check(form)
-        return CheckAnswer("0b" * 32, counts=True)
+        return CheckResponse("0b" * 32, counts=True)
 
-    def _read(self, form: ReadForm) -> ReadAnswer:
+    def _read(self, form: ReadRequest) -> ReadResponse:
         if self.on_read is not None:
             self.on_read(form)
         asset = (
@@ -339,19 +339,19 @@ class FakeNode:
             # An own asset is known without a sidecar; the answer brings one to lay beside it.
             sidecar = json.dumps({"asset": asset, "digest": digest, "actuation": actuation})
             encoded = base64.b64encode(sidecar.encode()).decode()
-            return ReadAnswer(admitted=True, actuation=actuation, sidecar=encoded)
+            return ReadResponse(admitted=True, actuation=actuation, sidecar=encoded)
         if not form.sidecar:
-            cause = TermForm("lineage_missing", message="nothing vouches for it")
+            cause = CodedReason("lineage_missing", message="nothing vouches for it")
             if digest and asset != form.asset:
-                cause = TermForm("content_changed", {"asset": asset}, message="the bytes were changed")
-            return ReadAnswer(admitted=False, causes=[cause])
+                cause = CodedReason("content_changed", {"asset": asset}, message="the bytes were changed")
+            return ReadResponse(admitted=False, causes=[cause])
         said = json.loads(base64.b64decode(form.sidecar))
         if digest != form.digest or said["digest"] != form.digest:
-            cause = TermForm(
+            cause = CodedReason(
                 "digest_differs", {"asset": asset}, message="the bytes are not those that were made"
             )
-            return ReadAnswer(admitted=False, causes=[cause])
-        return ReadAnswer(admitted=True, actuation=actuation)
+            return ReadResponse(admitted=False, causes=[cause])
+        return ReadResponse(admitted=True, actuation=actuation)
 
 
 class _Server(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
@@ -388,7 +388,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             except Refusal as refusal:
                 status, data = refusal.status, msgspec.json.encode(refusal.problem)
             except msgspec.DecodeError as exc:
-                problem = Problem(code="form_invalid", message=str(exc))
+                problem = ErrorResponse(code="form_invalid", message=str(exc))
                 status, data = 422, msgspec.json.encode(problem)
         self.send_response(status)
         self.send_header("Content-Type", "application/json")

@@ -22,7 +22,7 @@ import trio
 
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.roots import format_roots
-from comity.gossip.transport import Handler
+from comity.gossip.transport import RequestHandler
 from comity.node.client import NodeClient
 from comity.node.clock import SystemClock
 from comity.node.coalition.cards import Card, read_card
@@ -30,12 +30,12 @@ from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
 from comity.node.coalition.epoch_signing import draft_genesis, sign_draft
 from comity.node.coalition.file_verification import require_joinable
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.maintenance.new_node_directory import NewHome, make_home
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, make_home
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import PUBLIC, write_file
-from comity.node.run import HomeContents, Ready, read_home_contents, run_node
-from comity.node.signing.context import Hand, passphrase_from
+from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_home_contents, run_node
+from comity.node.signing.context import SigningContext, passphrase_from
 from comity.protocol.bodies.governance import Policy, Taxonomy
 from memory_network import MemoryNetwork, MemoryTransport
 from waiting import Wait
@@ -72,28 +72,31 @@ def no_passphrase(key: Path) -> bytes:
     raise AssertionError(f"{key} is not encrypted")
 
 
-def make_member(place: Path, member: str, **changes: Any) -> Home:
+def make_member(place: Path, member: str, **changes: Any) -> NodeDirectory:
     """A home that belongs to no coalition yet."""
-    home = Home(place / member.partition(".")[0])
-    wanted = NewHome(member=member, node="n1", listen="127.0.0.1:0", purpose="care")
-    make_home(home, NewHome(**{**_fields(wanted), **changes}), no_passphrase)
+    home = NodeDirectory(place / member.partition(".")[0])
+    wanted = NodeDirectoryOptions(member=member, node="n1", listen="127.0.0.1:0", purpose="care")
+    make_home(home, NodeDirectoryOptions(**{**_fields(wanted), **changes}), no_passphrase)
     return home
 
 
-def _fields(wanted: NewHome) -> dict[str, Any]:
-    return {name: getattr(wanted, name) for name in NewHome.__slots__}
+def _fields(wanted: NodeDirectoryOptions) -> dict[str, Any]:
+    return {name: getattr(wanted, name) for name in NodeDirectoryOptions.__slots__}
 
 
-def hand_of(home: Home) -> Hand:
-    return Hand(home, passphrase_from(None))
+def hand_of(home: NodeDirectory) -> SigningContext:
+    return SigningContext(home, passphrase_from(None))
 
 
-def card_of(home: Home) -> Card:
+def card_of(home: NodeDirectory) -> Card:
     return read_card(home.card)
 
 
 def draft(
-    homes: Sequence[Home], policy: Policy | None = None, taxonomy: Taxonomy | None = None, **options: Any
+    homes: Sequence[NodeDirectory],
+    policy: Policy | None = None,
+    taxonomy: Taxonomy | None = None,
+    **options: Any,
 ) -> CoalitionFile:
     """A genesis, signed by its first member alone."""
     author = hand_of(homes[0]).organization(None, None)
@@ -108,18 +111,18 @@ def draft(
     )
 
 
-def sign(file: CoalitionFile, home: Home, now: int | None = None) -> CoalitionFile:
+def sign(file: CoalitionFile, home: NodeDirectory, now: int | None = None) -> CoalitionFile:
     author = hand_of(home).organization(None, file.coalition)
     return sign_draft(file, author, card_of(home), int(time.time()) if now is None else now)
 
 
-def join(file: CoalitionFile, home: Home) -> None:
+def join(file: CoalitionFile, home: NodeDirectory) -> None:
     require_joinable(file, card_of(home), int(time.time()))
     write_coalition(home.coalition, file)
     write_file(home.roots, format_roots(file.roots()).encode(), mode=PUBLIC)
 
 
-def found(place: Path, members: Sequence[str] = FOUR, **options: Any) -> dict[str, Home]:
+def found(place: Path, members: Sequence[str] = FOUR, **options: Any) -> dict[str, NodeDirectory]:
     """The homes of a founded coalition."""
     homes = {member: make_member(place, member) for member in members}
     file = draft(list(homes.values()), **options)
@@ -142,8 +145,8 @@ class LocalTransport(MemoryTransport):
 class RunningHouse:
     """One node that runs."""
 
-    home: Home
-    ready: Ready
+    home: NodeDirectory
+    ready: NodeReadyInfo
     stop: trio.Event
     ended: trio.Event
 
@@ -183,16 +186,16 @@ class Street:
     nursery: trio.Nursery
     network: MemoryNetwork = field(default_factory=lambda: MemoryNetwork(Random(1)))
 
-    async def start(self, home: Home, **options: Any) -> RunningHouse:
+    async def start(self, home: NodeDirectory, **options: Any) -> RunningHouse:
         """Run a node until it is stopped, or the street is left."""
         house = read_home_contents(home)
         stop, ended = trio.Event(), trio.Event()
 
-        def transport(house: HomeContents, handler: Handler) -> LocalTransport:
+        def transport(house: NodeDirectoryContents, handler: RequestHandler) -> LocalTransport:
             key = SigningKey.from_seed(house.transport_seed).public.value
             return LocalTransport(self.network, key, handler)
 
-        async def run(*, task_status: trio.TaskStatus[Ready]) -> None:
+        async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:
             arguments: dict[str, Any] = {
                 "clock": EarlierClock(),
                 "make_transport": transport,
@@ -216,7 +219,9 @@ async def street() -> AsyncGenerator[Street]:
 
 
 @asynccontextmanager
-async def inhabited(homes: dict[str, Home], *members: str) -> AsyncGenerator[dict[str, RunningHouse]]:
+async def inhabited(
+    homes: dict[str, NodeDirectory], *members: str
+) -> AsyncGenerator[dict[str, RunningHouse]]:
     """The nodes of some members, or of all, connected with each other and ready to vote."""
     async with street() as here:
         wanted = members or tuple(homes)
@@ -226,7 +231,7 @@ async def inhabited(homes: dict[str, Home], *members: str) -> AsyncGenerator[dic
         yield houses
 
 
-def without_gossip(home: Home) -> None:
+def without_gossip(home: NodeDirectory) -> None:
     """Set a node not to gossip, before it runs."""
     config = read_config(home.config)
     write_config(home.config, replace(config, gossip=False), replace=True)

@@ -14,7 +14,7 @@ from openlineage.client import facet_v2 as facets
 from openlineage.client.serde import Serde
 
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from receivers import Receiver
 
 SCHEMA = json.loads((Path(__file__).parents[2] / "docs/governance-facet.schema.json").read_text())
@@ -27,7 +27,7 @@ FACETS = {
 }
 
 
-def with_endpoint(home: Home, url: str, token: str = "") -> None:
+def with_endpoint(home: NodeDirectory, url: str, token: str = "") -> None:
     config = replace(read_config(home.config), openlineage_url=url)
     if token:
         (home.path / "token").touch(0o600)

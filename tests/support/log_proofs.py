@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.logs.notes import Checkpoint, sign_note
 from comity.attestation.logs.origins import origin_of, signed_checkpoint
 from comity.attestation.logs.witness import two_histories
@@ -21,7 +21,7 @@ def _node_of(home, member):
     """The node's key as an author, and its certificate."""
     file = read_coalition(home.coalition)
     (certificate,) = (each for each in file.of_kind("node_certificate") if each.header.member == member)
-    author = Author(member, load_key(home.key(NODE_KEY)), bytes(32), certificate.id, file.coalition)
+    author = SigningIdentity(member, load_key(home.key(NODE_KEY)), bytes(32), certificate.id, file.coalition)
     return author, decode_body(certificate, NodeCertificate)
 
 

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, utils
 
 from comity.attestation.evidence.verdict import VerifierContext
-from comity.protocol.decision_inputs.evidence import Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
 DAY = 86_400
 ALWAYS = (0, 4_102_444_800)
@@ -32,7 +32,7 @@ class Made:
     """Evidence with its endorsements. `root` is the digest of the key of the test root."""
 
     kind: Hardware
-    quoted: Quoted
+    quoted: HardwareEvidence
     endorsements: tuple[bytes, ...]
     root: bytes
     root_pem: bytes
@@ -192,7 +192,7 @@ AUTHORITY = {"2.5.29.19": sequence(der(1, b"\xff"))}
 LEAF = {"2.5.29.19": sequence()}
 
 
-def _made(kind: Hardware, quoted: Quoted, endorsements: Sequence[bytes], root: Party) -> Made:
+def _made(kind: Hardware, quoted: HardwareEvidence, endorsements: Sequence[bytes], root: Party) -> Made:
     return Made(kind, quoted, tuple(endorsements), root.digest, pem(root.certify(root, AUTHORITY)))
 
 
@@ -252,7 +252,7 @@ def nitro(
     signature = Party("enclave", seed=signer or machine).sign_raw(
         cbor(["Signature1", protected, b"", payload])
     )
-    return _made("nitro", Quoted(report=cbor([protected, {}, payload, signature])), (), root)
+    return _made("nitro", HardwareEvidence(report=cbor([protected, {}, payload, signature])), (), root)
 
 
 # AMD SEV-SNP
@@ -309,7 +309,7 @@ def snp(  # noqa: PLR0913
     leaf = issuer.certify(Party(name, seed=f"{machine}{tcb}"), extensions, valid, serial=0)
     chain = pem(root.certify(issuer, AUTHORITY), root.certify(root, AUTHORITY))
     listed = root.revoke([issuer] * revoked, _around(t))
-    return _made("snp", Quoted(report=bytes(report), certificates=(leaf,)), (chain, listed), root)
+    return _made("snp", HardwareEvidence(report=bytes(report), certificates=(leaf,)), (chain, listed), root)
 
 
 def _around(t: int) -> tuple[int, int]:
@@ -439,5 +439,7 @@ def tdx(  # noqa: PLR0913
         + chain
     )
     rest = key.sign_raw(signed) + key.point + struct.pack("<HI", 6, len(data)) + data
-    quoted = Quoted(report=signed + struct.pack("<I", len(rest)) + rest, event_log=event_log(events))
+    quoted = HardwareEvidence(
+        report=signed + struct.pack("<I", len(rest)) + rest, event_log=event_log(events)
+    )
     return _made("tdx", quoted, tdx_collateral(t, status, revoked=[pck(machine)] * revoked), INTEL_ROOT)

@@ -10,7 +10,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import Checkpoint, sign_note
 from comity.attestation.logs.origins import SignedCheckpoint, origin_of
-from comity.attestation.logs.tree import HashOf
+from comity.attestation.logs.tree import RangeHasher
 from comity.protocol.bodies.governance import NodeCertificate
 
 MEMBER = "north.example"
@@ -56,7 +56,7 @@ def rfc_proof(old: int, leaves: Sequence[bytes], *, is_known: bool = True) -> li
     return [*rfc_proof(old - k, leaves[k:], is_known=False), rfc_root(leaves[:k])]
 
 
-def hashes_of(leaves: Sequence[bytes]) -> HashOf:
+def hashes_of(leaves: Sequence[bytes]) -> RangeHasher:
     return lambda first, end: rfc_root(leaves[first:end])
 
 

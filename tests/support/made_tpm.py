@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from comity.protocol.decision_inputs.evidence import PCRS, Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import PCRS, Hardware, HardwareEvidence
 
 START, END = datetime(1970, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
 ECDSA = ec.ECDSA(SHA256(), deterministic_signing=True)
@@ -120,7 +120,7 @@ class MadeTpm:
         head = struct.pack(">HHI6H", 0x23, 0xB, self.attributes, 0, 0x10, 0x18, 0xB, 3, 0x10)
         return certificate, head + sized(point[:32]) + sized(point[32:])
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
         certificate, key = self.identity()
         name = b"\0\x0b" + sha256(key)
         registers = b"".join(self.pcrs[number] for number in sorted(self.pcrs))
@@ -133,7 +133,7 @@ class MadeTpm:
             + sized(sha256(registers))
         )
         opened = (self._unwrapped(name, one) for one in wrapped)
-        return Quoted(
+        return HardwareEvidence(
             report=report,
             certificates=(certificate,),
             signature=self.signature(report),

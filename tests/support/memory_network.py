@@ -14,19 +14,19 @@ from typing import Final
 
 import trio
 
-from comity.gossip.gossip import GossipMessage, Listener, RateLimit, pace_taken
-from comity.gossip.invitees import GuestHandler
+from comity.gossip.gossip import GossipInbox, GossipMessage, RateLimiter, pace_taken
+from comity.gossip.invitees import InviteeHandler
 from comity.gossip.transport import (
     FILE_REQUESTS_MAX,
-    Bounds,
-    Handler,
+    ConnectionLimits,
     Peer,
     PeerEvent,
     PeerFault,
     PeerName,
-    Presence,
-    Reason,
+    PresenceTracker,
     RequestError,
+    RequestFailureReason,
+    RequestHandler,
     check_peers,
     no_files,
 )
@@ -112,10 +112,10 @@ class _Call:
     """A request whose answer is awaited; an empty outcome says that the connection ended."""
 
     is_for_files: bool = False
-    outcome: bytes | Reason | None = None
+    outcome: bytes | RequestFailureReason | None = None
     done: trio.Event = field(default_factory=trio.Event)
 
-    def end(self, outcome: bytes | Reason | None) -> None:
+    def end(self, outcome: bytes | RequestFailureReason | None) -> None:
         if not self.done.is_set():
             self.outcome = outcome
             self.done.set()
@@ -126,7 +126,7 @@ class MemoryGossip:
 
     def __init__(self, transport: MemoryTransport) -> None:
         self._transport = transport
-        self.listener = Listener()
+        self.listener = GossipInbox()
 
     def publish(self, payload: bytes) -> None:
         if len(payload) > NOTICE_BYTES_MAX:
@@ -143,23 +143,28 @@ class MemoryTransport:
     """A node's end of the network. It works while `run` runs."""
 
     def __init__(
-        self, network: MemoryNetwork, key: bytes, handler: Handler, *, bounds: Bounds | None = None
+        self,
+        network: MemoryNetwork,
+        key: bytes,
+        handler: RequestHandler,
+        *,
+        bounds: ConnectionLimits | None = None,
     ) -> None:
         self.key = key
         self._network = network
         self._handler = handler
-        self._files_handler: Handler = no_files
+        self._files_handler: RequestHandler = no_files
         self.unwilling: dict[PeerName, PeerName] = {}
         """A test may name peers here that are behind a relay that does not carry files, each with that relay."""
-        self._bounds = bounds if bounds is not None else Bounds()
+        self._bounds = bounds if bounds is not None else ConnectionLimits()
         self._peers: dict[PeerName, Peer] = {}
         self._links: dict[PeerName, MemoryTransport] = {}
         self._calls: dict[PeerName, set[_Call]] = {}
         self._places: dict[tuple[PeerName, bool], trio.CapacityLimiter] = {}
         self._working: dict[bytes, int] = {}
-        self._presence = Presence()
+        self._presence = PresenceTracker()
         self._nursery: trio.Nursery | None = None
-        self._authors = RateLimit(trio.current_time)
+        self._authors = RateLimiter(trio.current_time)
         self.gossip = MemoryGossip(self)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -205,7 +210,7 @@ class MemoryTransport:
     async def receive(
         self,
         guest_key: bytes,
-        handler: GuestHandler,
+        handler: InviteeHandler,
         via: PeerName | None = None,
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
@@ -242,10 +247,10 @@ class MemoryTransport:
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
         if peer in self.unwilling:
-            raise RequestError(Reason.RELAY_UNWILLING, peer, relay=self.unwilling[peer])
+            raise RequestError(RequestFailureReason.RELAY_UNWILLING, peer, relay=self.unwilling[peer])
         return await self._ask(peer, payload, timeout_s, _Call(is_for_files=True))
 
-    def serve_files(self, handler: Handler) -> None:
+    def serve_files(self, handler: RequestHandler) -> None:
         self._files_handler = handler
 
     def unwilling_relays(self) -> dict[PeerName, PeerName]:
@@ -253,12 +258,12 @@ class MemoryTransport:
 
     async def _ask(self, peer: PeerName, payload: bytes, timeout_s: float, call: _Call) -> bytes:
         if peer not in self._peers:
-            raise RequestError(Reason.NOT_A_MEMBER, peer)
+            raise RequestError(RequestFailureReason.NOT_A_MEMBER, peer)
         if len(payload) > self._bounds.frame_bytes:
-            raise RequestError(Reason.TOO_LARGE, peer, f"the request is {len(payload)} bytes")
+            raise RequestError(RequestFailureReason.TOO_LARGE, peer, f"the request is {len(payload)} bytes")
         remote = self._links.get(peer)
         if remote is None:
-            raise RequestError(Reason.UNREACHABLE, peer)
+            raise RequestError(RequestFailureReason.UNREACHABLE, peer)
         calls = self._calls.setdefault(peer, set())
         calls.add(call)
         allowed = FILE_REQUESTS_MAX if call.is_for_files else self._bounds.in_flight
@@ -271,10 +276,10 @@ class MemoryTransport:
         finally:
             calls.discard(call)
         if deadline.cancelled_caught:
-            raise RequestError(Reason.TIMEOUT, peer, f"no response within {timeout_s:g} s")
+            raise RequestError(RequestFailureReason.TIMEOUT, peer, f"no response within {timeout_s:g} s")
         if call.outcome is None:
-            raise RequestError(Reason.CLOSED, peer)
-        if isinstance(call.outcome, Reason):
+            raise RequestError(RequestFailureReason.CLOSED, peer)
+        if isinstance(call.outcome, RequestFailureReason):
             raise RequestError(call.outcome, peer, "reported by the peer")
         return call.outcome
 
@@ -311,23 +316,25 @@ class MemoryTransport:
         if call.is_for_files:
             outcome = await self._answer(self._files_handler, name, payload)
         elif self._working.get(sender.key, 0) >= self._bounds.in_flight:
-            outcome = Reason.BUSY
+            outcome = RequestFailureReason.BUSY
         else:
             outcome = await self._work(name, sender.key, payload)
         if await self._network.carry():
             call.end(outcome)
 
-    async def _work(self, name: PeerName, key: bytes, payload: bytes) -> bytes | Reason:
+    async def _work(self, name: PeerName, key: bytes, payload: bytes) -> bytes | RequestFailureReason:
         self._working[key] = self._working.get(key, 0) + 1
         try:
             return await self._answer(self._handler, name, payload)
         finally:
             self._working[key] -= 1
 
-    async def _answer(self, handler: Handler, name: PeerName, payload: bytes) -> bytes | Reason:
+    async def _answer(
+        self, handler: RequestHandler, name: PeerName, payload: bytes
+    ) -> bytes | RequestFailureReason:
         try:
             answer = await handler(name, payload)
         except Exception:  # noqa: BLE001  as on the real road: a handler's fault ends one request and no more
             _log.exception("handler_failed", extra={"peer": name})
-            return Reason.FAILED
-        return answer if len(answer) <= self._bounds.frame_bytes else Reason.TOO_LARGE
+            return RequestFailureReason.FAILED
+        return answer if len(answer) <= self._bounds.frame_bytes else RequestFailureReason.TOO_LARGE

@@ -21,14 +21,14 @@ from comity.node.store.rows import (
     INCARNATION_BYTES,
     OBSERVATIONS_MAX,
     QUERY_ROWS_MAX,
-    Cursor,
+    FeedCursor,
     FeedPage,
-    FiledRecord,
     Head,
     IntentRow,
-    Observation,
+    ObservationRow,
+    RecordRow,
     RunRow,
-    Withheld,
+    WithheldRow,
     coalition_of,
     cut_page,
     filed_of,
@@ -41,7 +41,7 @@ from comity.node.store.rows import (
     wanted_statuses,
     withheld_bytes,
 )
-from comity.node.store.state_rows import Dataset, TableRow
+from comity.node.store.state_rows import DatasetRow, TableRow
 from comity.protocol.errors import LocalProtocolError, StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.kinds import Log
@@ -80,9 +80,9 @@ class MemoryStore:
         self._intents: dict[bytes, IntentRow] = {}
         self._runs: dict[tuple[str, bytes], RunRow] = {}
         self._heads: dict[tuple[str, bytes, str], Head] = {}
-        self._withheld: dict[tuple[bytes, str, str, str, str], Withheld] = {}
-        self._observations: dict[tuple[str, str], Observation] = {}
-        self._cursors: dict[tuple[str, bytes], Cursor] = {}
+        self._withheld: dict[tuple[bytes, str, str, str, str], WithheldRow] = {}
+        self._observations: dict[tuple[str, str], ObservationRow] = {}
+        self._cursors: dict[tuple[str, bytes], FeedCursor] = {}
 
     @property
     def incarnation(self) -> bytes:
@@ -215,11 +215,11 @@ class MemoryStore:
             and not (execution and log_of(record) == "governance")
         ][:limit]
 
-    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[FiledRecord]:
+    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[RecordRow]:
         with self._lock:
             return self._after((self._places[i] for i in self._about.get(subject, ())), after)[:limit]
 
-    def _after(self, places: Iterable[int], after: int, coalition: bytes | None = None) -> list[FiledRecord]:
+    def _after(self, places: Iterable[int], after: int, coalition: bytes | None = None) -> list[RecordRow]:
         found = self.at_places(sorted(place for place in places if place > after))
         return [each for each in found if coalition in (None, coalition_of(self._records[each.id]))]
 
@@ -323,15 +323,15 @@ class MemoryStore:
         rows = (row for row in self._of(OutputRow) if row.run.startswith(beginning))
         return sorted({row.run for row in rows if self._after([row.row], 0, coalition)})[:QUERY_ROWS_MAX]
 
-    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[FiledRecord]:
+    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
         return self._after((row.row for row in self._of(VersionRow, asset)), after, coalition)[:limit]
 
-    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[FiledRecord]:
+    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
         return self._after((row.row for row in self._of(VersionRow) if row.has_subjects), after, coalition)[
             :limit
         ]
 
-    def made_from(self, version: bytes, after: int, limit: int) -> list[FiledRecord]:
+    def made_from(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
         places = sorted(row.row for row in self._of(InputRow, version) if row.promoted and row.row > after)
         return self.at_places(places[:limit])
 
@@ -342,7 +342,7 @@ class MemoryStore:
     def readers(self, versions: Iterable[bytes]) -> set[int]:
         return {row.row for version in versions for row in self._of(InputRow, version)}
 
-    def at_places(self, places: Iterable[int]) -> list[FiledRecord]:
+    def at_places(self, places: Iterable[int]) -> list[RecordRow]:
         with self._lock:
             self._require_open()
             return [
@@ -351,12 +351,12 @@ class MemoryStore:
 
     # The feeds of peers
 
-    def cursor(self, peer: str, coalition: bytes) -> Cursor | None:
+    def cursor(self, peer: str, coalition: bytes) -> FeedCursor | None:
         with self._lock:
             self._require_open()
             return self._cursors.get((peer, coalition))
 
-    def set_cursor(self, peer: str, coalition: bytes, cursor: Cursor) -> None:
+    def set_cursor(self, peer: str, coalition: bytes, cursor: FeedCursor) -> None:
         with self.batch():
             self._set(self._cursors, (peer, coalition), cursor)
 
@@ -414,7 +414,7 @@ class MemoryStore:
         return [newest[each] for each in sorted(newest)][-last if last > 0 else 0 :]
 
     def assets_at(self, namespace: str, name: str) -> list[str]:
-        newest = {astuple(row)[:3]: row for row in self._of(Dataset)}
+        newest = {astuple(row)[:3]: row for row in self._of(DatasetRow)}
         return sorted(
             {row.asset for row in newest.values() if (row.namespace, row.name) == (namespace, name)}
         )
@@ -537,14 +537,14 @@ class MemoryStore:
             ]
         return sorted(found, key=lambda head: (head.asset, head.partition))[:limit]
 
-    def save_withheld(self, rows: Iterable[Withheld]) -> None:
+    def save_withheld(self, rows: Iterable[WithheldRow]) -> None:
         with self.batch():
             for row in rows:
                 withheld_bytes(row)
                 key = (row.intent, row.asset, row.partition, row.obligation, row.column)
                 self._set(self._withheld, key, row)
 
-    def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, Withheld]]:
+    def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, WithheldRow]]:
         with self._lock:
             self._require_open()
             found = [
@@ -564,11 +564,11 @@ class MemoryStore:
                 if self._changed(row.intent) < before:
                     self._set(self._withheld, key, dataclasses.replace(row, values=()))
 
-    def save_observation(self, row: Observation) -> None:
+    def save_observation(self, row: ObservationRow) -> None:
         with self.batch():
             self._set(self._observations, (row.asset, row.reason), row)
 
-    def observations(self, asset: str | None = None) -> list[Observation]:
+    def observations(self, asset: str | None = None) -> list[ObservationRow]:
         with self._lock:
             self._require_open()
             found = [row for row in self._observations.values() if asset in (None, row.asset)]

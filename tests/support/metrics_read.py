@@ -7,7 +7,7 @@ import socket
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 
 Series = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
@@ -33,7 +33,7 @@ def http_get(address: str | tuple[str, int], request: str) -> tuple[int, str]:
     return int(head.split()[1]), body
 
 
-async def scraped(home: Home) -> Series:
+async def scraped(home: NodeDirectory) -> Series:
     """All series of a node that runs, read with the reader's token."""
     token = home.token("reader").read_text().strip()
     lines = ["GET /metrics HTTP/1.1", "Host: node", "Connection: close", f"Authorization: Bearer {token}"]

@@ -21,15 +21,15 @@ from typing import Any
 
 import pyarrow as pa
 
-from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
-from comity.steps.lifecycle.starts import BegunOutput
+from comity.node.client import NodeClient, PermittedOutput, StartRequest, StepResponse
+from comity.steps.lifecycle.starts import StartedOutput
 from comity.steps.lifecycle.versions import NewVersion, commit, read_back, stage
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.duckdb import storage as duckdb_storage
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables import digest as table_digest
 
-RELEASED = Slot(("released",))
+RELEASED = AssetPartition(("released",))
 PERMITTED = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
 _used = (table_digest, duckdb_connection.require_duckdb(), __import__("pandas"))
 
@@ -103,12 +103,12 @@ def do(path: Path, home: str, request: dict[str, Any]) -> None:
     if when != "moment":
         actuate = death.mortal(actuate)
     storage = duckdb_storage.DuckDBStorage(path, 2)
-    answer = StepAnswer("ab" * 32, "execute")
+    answer = StepResponse("ab" * 32, "execute")
     dying: Any = SimpleNamespace(actuate=actuate, discard=client.discard)
 
-    def begun(output: PermittedOutput) -> BegunOutput:
-        form = StartForm(answer.intent, output.asset, output.partition)
-        return BegunOutput(dying, answer, output, client.start(form))
+    def begun(output: PermittedOutput) -> StartedOutput:
+        form = StartRequest(answer.intent, output.asset, output.partition)
+        return StartedOutput(dying, answer, output, client.start(form))
 
     table = pa.table({"n": pa.array([request["number"]] * request["rows"], pa.int64())})
     versions = [

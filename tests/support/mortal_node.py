@@ -27,13 +27,13 @@ from typing import Any
 import trio
 
 from comity.gossip.libp2p_transport import Libp2pTransport
-from comity.gossip.transport import Handler
-from comity.node.node_dir.node_directory import Home
-from comity.node.run import HomeContents, Ready, read_home_contents, run_node
+from comity.gossip.transport import RequestHandler
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_home_contents, run_node
 from comity.node.store.queries import Store
 from comity.node.telemetry.log_lines import configure_log
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import AskFrame, decode_request
+from comity.protocol.exchange.frames import VoteRequestFrame, decode_request
 from comity.protocol.serialization.envelope import SignedRecord
 
 COMMITS = ("ask", "vote", "permit", "start", "actuation")
@@ -117,7 +117,7 @@ class MortalTransport(Libp2pTransport):
 
 def is_ask(payload: bytes) -> bool:
     try:
-        return isinstance(decode_request(payload), AskFrame)
+        return isinstance(decode_request(payload), VoteRequestFrame)
     except DecodeError:
         return False
 
@@ -130,7 +130,7 @@ def live(home: Path) -> None:
     """One life of the node."""
     fate = Doom(home)
 
-    def transport(house: HomeContents, handler: Handler) -> MortalTransport:
+    def transport(house: NodeDirectoryContents, handler: RequestHandler) -> MortalTransport:
         async def handle(peer: str, payload: bytes) -> bytes:
             answer = await handler(peer, payload)
             if is_ask(payload):
@@ -147,10 +147,10 @@ def live(home: Path) -> None:
         made.fate, made.sent, made.answered = fate, Counter(), Counter()
         return made
 
-    def ready(readiness: Ready) -> None:
+    def ready(readiness: NodeReadyInfo) -> None:
         say(ready=os.getpid(), **{k: str(v) for k, v in asdict(readiness).items()})
 
-    house = read_home_contents(Home(home))
+    house = read_home_contents(NodeDirectory(home))
     configure_log(house.config.log_level, (home / "log").open("a", encoding="utf-8"))
 
     async def run() -> None:

@@ -14,8 +14,8 @@ from comity.gossip.transport import Peer
 from comity.node.access_checks.authorization import may_roll_back_to
 from comity.node.core.core import CoalitionCore
 from comity.node.core.gossip_task import GossipTask
-from comity.node.core.identity import Identity
-from comity.node.core.service import Service
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.service import CoalitionService
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from memory_network import MemoryNetwork, MemoryTransport
@@ -73,11 +73,11 @@ class RunningNode:
             f"spiffe://{organization.name}/node/n1", sha256(f"transport {organization.name}".encode())
         )
         self.store = MemoryStore(sha256(organization.name.encode())[:16])
-        identity = Identity(organization.name, self.peer.name, organization.node)
+        identity = NodeIdentity(organization.name, self.peer.name, organization.node)
         self.core = CoalitionCore(
             identity, self.store, clock, ENGINES, (organization.epoch,), callbacks=CALLBACKS, catches_up=True
         )
-        self.service = Service(self.core, Inline())
+        self.service = CoalitionService(self.core, Inline())
         self.transport = MemoryTransport(network, self.peer.transport_key, self.service.handle_request)
         self._scope = trio.CancelScope()
         self._stopped = trio.Event()
@@ -96,7 +96,7 @@ class RunningNode:
             callbacks=CALLBACKS,
             catches_up=True,
         )
-        again.service = Service(again.core, Inline())
+        again.service = CoalitionService(again.core, Inline())
         key, handler = self.peer.transport_key, again.service.handle_request
         again.transport = MemoryTransport(self.network, key, handler)
         return again
@@ -154,7 +154,7 @@ async def until(condition: Callable[[], Any], within_s: float = 120.0) -> None:
 def still(world: World, name: str, store: MemoryStore | None = None) -> CoalitionCore:
     """A core of a member whose node does not run."""
     member = world[name]
-    identity = Identity(name, f"spiffe://{name}/node/n1", member.node)
+    identity = NodeIdentity(name, f"spiffe://{name}/node/n1", member.node)
     core = CoalitionCore(
         identity, store or MemoryStore(bytes(16)), Still(), ENGINES, (world.genesis,), callbacks=DENY_ALL
     )

@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.client import (
-    ActuationForm,
-    ContextForm,
-    InputForm,
+    InputSpec,
+    MaterializationRequest,
     NodeClient,
-    OutputForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
+    OutputSpec,
+    StartRequest,
+    StepMeasurement,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.data_subjects.subject_client import send_index
-from comity.node.data_subjects.subject_index import Subjects
+from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.serialization.identifiers import sha256
 from comity_process import PIPE, ComityProcess
 from command_line import comity
@@ -34,7 +34,7 @@ from world import FOUR
 READY_S = 60.0
 END_S = 20.0
 DIGEST = sha256(b"code").hex()
-CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
+CONTEXT = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 POLICY = """
 rules = "policy.cedar"
 
@@ -105,29 +105,31 @@ class Organization:
     def comity(self, *words: str | Path, status: int = 0) -> Any:
         return comity(*words, "--home", self.home, "--json", status=status).json
 
-    def step(self, output: str, *inputs: str, wait_s: float = 10.0) -> StepAnswer:
-        form = StepForm(
+    def step(self, output: str, *inputs: str, wait_s: float = 10.0) -> StepResponse:
+        form = StepRequest(
             orchestrator="dagster",
             run=f"run-{output}",
             step=output,
             job="study",
             code=DIGEST,
-            outputs=[OutputForm(output, media_type="text/csv")],
-            inputs=[InputForm(name) for name in inputs],
+            outputs=[OutputSpec(output, media_type="text/csv")],
+            inputs=[InputSpec(name) for name in inputs],
             purpose="study",
             context=CONTEXT,
             wait_s=wait_s,
         )
         return NodeClient.of_home(self.home).submit_step(form)
 
-    def make(self, answer: StepAnswer, subjects: Subjects | None = None) -> None:
+    def make(self, answer: StepResponse, subjects: SubjectSet | None = None) -> None:
         (output,) = answer.outputs
         client = NodeClient.of_home(self.home)
-        started = client.start(StartForm(answer.intent, output.asset))
+        started = client.start(StartRequest(answer.intent, output.asset))
         content = output.asset.encode()
         index = send_index(client, started.start, "", subjects) if subjects is not None else ""
         described = sha256(content).hex(), len(content), "text/csv"
-        client.actuate(ActuationForm(answer.intent, started.start, output.asset, *described, subjects=index))
+        client.actuate(
+            MaterializationRequest(answer.intent, started.start, output.asset, *described, subjects=index)
+        )
 
 
 @contextlib.contextmanager

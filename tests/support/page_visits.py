@@ -13,9 +13,9 @@ from playwright.sync_api import Page
 
 from api_calls import equip, make, step, submit, submit_record
 from browser import Screen
-from comity.node.client import ContextForm, StepAnswer, StepForm
+from comity.node.client import StepMeasurement, StepRequest, StepResponse
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -23,11 +23,11 @@ from houses import RunningHouse, found, hand_of, inhabited
 from world import FOUR, NORTH, SOUTH
 
 DIGEST = sha256(b"measured").hex()
-CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
+CONTEXT = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 OFFICER = "data-protection-officer"
 
 
-def with_page(home: Home, listen: str = "127.0.0.1:0", **changes: Any) -> None:
+def with_page(home: NodeDirectory, listen: str = "127.0.0.1:0", **changes: Any) -> None:
     """Set a node to serve its page, before it runs."""
     config = read_config(home.config)
     write_config(home.config, replace(config, page_listen=listen, **changes), replace=True)
@@ -53,13 +53,13 @@ async def pair(
         yield houses
 
 
-def pooled(**changes: Any) -> StepForm:
+def pooled(**changes: Any) -> StepRequest:
     """A step that waits for a data protection officer's approval."""
     wanted = {"context": CONTEXT, "purpose": "survival_study", "wait_s": 0.3} | changes
     return step("pooled", "patients", **wanted)
 
 
-async def ask_for_pooled(north: RunningHouse, **changes: Any) -> StepAnswer:
+async def ask_for_pooled(north: RunningHouse, **changes: Any) -> StepResponse:
     """Have a clinic ask for what waits then."""
     await make(north, await submit(north, step("patients", context=CONTEXT, purpose="survival_study")), b"p")
     asked = await submit(north, pooled(**changes))

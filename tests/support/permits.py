@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 
 
 def permit_of(
-    asset: str, columns: Iterable[str], obligations: Iterable[TermForm], values: PermitValues | None = None
+    asset: str, columns: Iterable[str], obligations: Iterable[CodedReason], values: PermitValues | None = None
 ) -> PermittedOutput:
     """A permit for some columns, or for all if none is named."""
     names = list(columns)

@@ -1,10 +1,10 @@
 """The terms of a table with every type of column, and answers to questions about it."""
 
-from comity.protocol.pooling.aggregates import Answer, Count, Row
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.aggregates import AggregateRow, Count, SiteResponse
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.compiler import compile_question
 
-VISITS = Terms(
+VISITS = TableTerms(
     "visits",
     (
         Column("ward", "text", key=True),
@@ -31,11 +31,11 @@ def answers(question, *sites):
     """The answers of the sites a, b, c. Each has its cells by one group's value; an integer is an exact count."""
 
     def row(group, cells):
-        return Row(
+        return AggregateRow(
             (group,), tuple(Count(str(cell), str(cell)) if isinstance(cell, int) else cell for cell in cells)
         )
 
     return {
-        name: Answer(question.plan, 5, tuple(row(*pair) for pair in site.items()))
+        name: SiteResponse(question.plan, 5, tuple(row(*pair) for pair in site.items()))
         for name, site in zip("abc", sites, strict=False)
     }

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from studies import INSTITUTE, NORTH, SOUTH, Member, Studies, eventually, policy
 
@@ -82,4 +82,4 @@ def asked(site: Member, table: str) -> dict:
 
 
 def roots(member: Member) -> Path:
-    return Home(member.home).coalitions()[-1].roots
+    return NodeDirectory(member.home).coalitions()[-1].roots

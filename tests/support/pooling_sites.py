@@ -10,17 +10,17 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from comity.protocol.pooling.aggregates import Answer, Bins, Cell, Count, Sum
+from comity.protocol.pooling.aggregates import Bins, Cell, Count, SiteResponse, Sum
 from comity.protocol.pooling.response_validation import decode_answer_file, require_fitting
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.compiler import compile_question
-from comity.steps.pooling.disclosure_checks import Draft, draft_answer
-from comity.steps.pooling.response_history import Memory
-from comity.steps.pooling.site_table import Cut, SiteTable
+from comity.steps.pooling.disclosure_checks import ResponseDraft, draft_answer
+from comity.steps.pooling.response_history import ResponseHistory
+from comity.steps.pooling.site_table import DataCut, SiteTable
 from comity.steps.tables.pandas_types import pa
 
 KEY = bytes(range(32))
-VISITS = Terms(
+VISITS = TableTerms(
     least_group=5,
     questions_per_day=500,
     name="visits",
@@ -73,20 +73,20 @@ class Site:
     table: SiteTable
 
     def __init__(self, path: Path) -> None:
-        Memory.create(path)
-        memory = Memory.open(path, KEY)
+        ResponseHistory.create(path)
+        memory = ResponseHistory.open(path, KEY)
         assert memory
         self.path, self.memory, self.asked = path, memory, 0
 
     def offer(
         self,
         source: Any,
-        terms: Terms = VISITS,
+        terms: TableTerms = VISITS,
         *,
         kept: Sequence[int] | None = None,
         values: Mapping[str, Mapping[str, str]] | None = None,
         zone: str = "",
-        cut: Cut | None = None,
+        cut: DataCut | None = None,
         **columns: str,
     ) -> None:
         positions = pa.array(np.arange(len(source)) if kept is None else kept, pa.int64())
@@ -96,7 +96,7 @@ class Site:
             source, permitted, positions, terms, columns, values or {}, self.memory, zone=zone, cut=cut
         )
 
-    def draft(self, sql: str, *, let_go: bool = False, lost: bool = False) -> Draft:
+    def draft(self, sql: str, *, let_go: bool = False, lost: bool = False) -> ResponseDraft:
         terms = self.table.terms
         plan = compile_question(sql, [terms]).plan
         draft = draft_answer(
@@ -105,7 +105,7 @@ class Site:
         require_fitting(terms, plan, decode_answer_file(msgspec.json.encode(draft.answer)))
         return draft
 
-    def answer(self, sql: str, **options: bool) -> Answer:
+    def answer(self, sql: str, **options: bool) -> SiteResponse:
         draft = self.draft(sql, **options)
         self.asked += 1
         self.memory.hold(str(self.asked), draft.entry)

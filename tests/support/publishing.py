@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import comity
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.steps.engines.connections import opened
 from comity.steps.engines.publishing import PublishResult, publish, require_publishable
@@ -23,7 +23,7 @@ def only(*columns: str) -> PermittedOutput:
 
 
 def pseudonyms(column: str) -> PermittedOutput:
-    terms, values = [TermForm("pseudonym", {"column": column})], PermitValues({"own": KEY})
+    terms, values = [CodedReason("pseudonym", {"column": column})], PermitValues({"own": KEY})
     return PermittedOutput("out", "", "restrict", [], all_columns=True, obligations=terms, values=values)
 
 

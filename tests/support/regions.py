@@ -6,16 +6,22 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from comity.attestation.evaluation.lineage import Input
+from comity.attestation.evaluation.lineage import VerifiedInput
 from comity.attestation.evaluation.recognition import translated
 from comity.attestation.state_machines.supporting_records import certificate_records
-from comity.attestation.state_machines.voucher_planning import Carrier, PendingVoucher
+from comity.attestation.state_machines.voucher_planning import PendingVoucher, VoucherPlanner
 from comity.attestation.state_machines.voucher_signing import decline_of, vouched_state, word_on
-from comity.protocol.bodies.execution import Actuation, Crossing, Item, ItemClass, Vouched
+from comity.protocol.bodies.execution import (
+    Crossing,
+    MaterializationRecord,
+    OutputPartition,
+    PartitionGroup,
+    VouchedState,
+)
 from comity.protocol.bodies.governance import AssetRule, Recognition
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.vouchers import ToVouch, origin_of
-from comity.protocol.exchange.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.decision_inputs.vouchers import VoucherCandidate, origin_of
+from comity.protocol.exchange.frames import DeclineFrame, PeerResponse, RecordsFrame, VoucherRequestFrame
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from world import RULES, START, Organization, World, policy_body
 
@@ -45,7 +51,7 @@ def above(members: Sequence[str], *recognised: Recognition, rules: str = VOUCHED
     return World(members, policy, edition=Edition.FOURTH, **more)
 
 
-def answer_of(member: Organization, request: AskVoucherFrame, now: int) -> Answer:
+def answer_of(member: Organization, request: VoucherRequestFrame, now: int) -> PeerResponse:
     """What a member's node answers a carrier."""
     member.holdings.admit(map(decode_record, request.records))
     count = sum(len(crossing.versions) for crossing in request.crossings)
@@ -68,25 +74,29 @@ class Border:
     name: str
 
     @property
-    def carrier(self) -> Carrier:
+    def carrier(self) -> VoucherPlanner:
         above = self.upper[self.name]
-        return Carrier(self.lower[self.name].holdings, above.holdings, above.node)
+        return VoucherPlanner(self.lower[self.name].holdings, above.holdings, above.node)
 
-    def crossing(self, *versions: SignedRecord, asset: str = "shared/regional") -> tuple[Crossing, ToVouch]:
+    def crossing(
+        self, *versions: SignedRecord, asset: str = "shared/regional"
+    ) -> tuple[Crossing, VoucherCandidate]:
         """Versions that are alike, as they cross into an asset of the carrier."""
         holdings, above = self.lower[self.name].holdings, self.upper[self.name].holdings
         for version in versions:
             holdings.admit(certificate_records(self.lower[version.header.member].holdings, version.id))
-        made = holdings.get(versions[0].id, Actuation)
-        state = vouched_state(holdings, holdings.governance(), Input(made, made.header.governance))
+        made = holdings.get(versions[0].id, MaterializationRecord)
+        state = vouched_state(holdings, holdings.governance(), VerifiedInput(made, made.header.governance))
         ids, lower = tuple(sorted(each.id for each in versions)), self.lower.genesis.id
         here = translated(state, above.governance().recognitions(START)[lower], above.epoch.members)
-        crossing = Crossing(origin_of(self.upper.genesis.id, ids), here, vouched=Vouched(lower, state))
-        return crossing, ToVouch(ids, state, f"{self.name}/{asset}", "care")
+        crossing = Crossing(origin_of(self.upper.genesis.id, ids), here, vouched=VouchedState(lower, state))
+        return crossing, VoucherCandidate(ids, state, f"{self.name}/{asset}", "care")
 
     def intent(self, *crossings: Crossing, asset: str = "shared/regional", **changes: Any) -> SignedRecord:
         columns = changes.pop("columns", ())
-        group = ItemClass(f"{self.name}/{asset}", (Item(generation=1),), columns, crossings=crossings)
+        group = PartitionGroup(
+            f"{self.name}/{asset}", (OutputPartition(generation=1),), columns, crossings=crossings
+        )
         return self.upper[self.name].intent(groups=(group,), **changes)
 
     def agree(self, *owners: str, to: World | None = None, asset: str = "*/shared/**") -> list[SignedRecord]:
@@ -103,7 +113,9 @@ class Border:
                 request = collection.take(member, answer_of(self.lower[member], request, now))
         return collection
 
-    def carry(self, *crossings: ToVouch, now: int = START, down: Iterable[str] = ()) -> list[SignedRecord]:
+    def carry(
+        self, *crossings: VoucherCandidate, now: int = START, down: Iterable[str] = ()
+    ) -> list[SignedRecord]:
         """One round of the carrier. Every member above gets what it publishes. Returns the new vouchers."""
         carrier, vouchers = self.carrier, []
         looked = carrier.look(crossings, now)

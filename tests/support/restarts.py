@@ -16,12 +16,12 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import ActuationForm, OutputForm, StartForm, StepForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import MaterializationRequest, OutputSpec, StartRequest, StepRequest
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
-from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.outgoing import OutgoingRecords, OutgoingVoteRequest, ScheduledWakeup
 from comity.node.core.peer_requests import answer_peer
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
@@ -29,7 +29,13 @@ from comity.node.intents.execution import materializations, starts
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import StoreError
-from comity.protocol.exchange.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
+from comity.protocol.exchange.frames import (
+    OfferFrame,
+    VoteFrame,
+    VoteRequestFrame,
+    decode_answer,
+    decode_request,
+)
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.identifiers import sha256
@@ -126,7 +132,7 @@ class Town:
         self._full_until = dict.fromkeys(self.world.members, 0.0)
         self._behind = dict.fromkeys(self.world.members, 0)
         self._begun = False
-        self._asked: list[tuple[float, OutgoingAsk]] = []
+        self._asked: list[tuple[float, OutgoingVoteRequest]] = []
         for name in self.world.members:
             self.stores[name] = MortalStore(lambda name=name: self.boundary(name))
             self.cores[name] = self.core(name, START - 3600)
@@ -181,7 +187,7 @@ class Town:
     # Nodes
 
     def core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
-        identity = Identity(name, f"spiffe://{name}/node/n1", self.world[name].node)
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", self.world[name].node)
         clock = Clock(self.time, started, behind)
         return CoalitionCore(
             identity, self.stores[name], clock, ENGINES, (self.world.genesis,), callbacks=DENY_ALL
@@ -295,20 +301,20 @@ class Town:
     def carry(self, name: str, item: Any) -> None:
         life = self._lives[name]
         match item:
-            case Wake(at):
+            case ScheduledWakeup(at):
 
                 def wake() -> None:
                     if life == self._lives[name]:
                         self.at(name, lambda core: core.tick())
 
                 self.later(at + self._behind[name] - self.time[0], wake)
-            case OutgoingAsk():
+            case OutgoingVoteRequest():
                 self.hear(name, item.frame())
                 self._asked.append((self.time[0], item))
                 for member in item.members:
                     if life == self._lives[name] and self.lives_on(name):
                         self.ask(name, member, item)
-            case OutgoingOffer():
+            case OutgoingRecords():
                 self.hear(name, item.frame)
                 for member in item.members:
                     if life == self._lives[name] and self.lives_on(name):
@@ -316,7 +322,7 @@ class Town:
             case _:
                 pass
 
-    def ask(self, name: str, member: str, item: OutgoingAsk) -> None:
+    def ask(self, name: str, member: str, item: OutgoingVoteRequest) -> None:
         life, frame = self._lives[name], item.frame()
         if member == name:
 
@@ -360,7 +366,7 @@ class Town:
 
     def hear(self, name: str, frame: bytes) -> None:
         request = decode_request(frame)
-        if isinstance(request, AskFrame):
+        if isinstance(request, VoteRequestFrame):
             self.note(name, decode_record(request.ask))
         elif isinstance(request, OfferFrame):
             for data in request.records:
@@ -382,15 +388,15 @@ class Town:
 
     def want(self, name: str, asset: str, at: float) -> None:
         """Somebody runs a step until it is made, or refused, as an orchestrator does."""
-        form = StepForm(
+        form = StepRequest(
             orchestrator="dagster",
             run=f"run-{asset}",
             step=asset,
             job="job",
             code=sha256(b"code").hex(),
-            outputs=[OutputForm(asset=asset)],
+            outputs=[OutputSpec(asset=asset)],
         )
-        defaults = credentials_and_tickets.Defaults(
+        defaults = credentials_and_tickets.StepDefaults(
             "care", self.world[name].credentials["automation/main"][1].id
         )
 
@@ -408,14 +414,14 @@ class Town:
 
     def work(self, name: str, asset: str, intent: str) -> None:
         try:
-            begun = self.at(name, lambda core: starts.start(core, StartForm(intent, asset, "")))
+            begun = self.at(name, lambda core: starts.start(core, StartRequest(intent, asset, "")))
             if begun is None:
                 return
             self.see_stored(name, bytes.fromhex(begun.start))
             content = sha256(f"{begun.start} at {self.time[0]}".encode()).hex()
-            form = ActuationForm(intent, begun.start, asset, content, 7, "text/csv")
+            form = MaterializationRequest(intent, begun.start, asset, content, 7, "text/csv")
             done = self.at(name, lambda core: materializations.actuate(core, form))
-        except Refused as exc:
+        except RequestRefusedError as exc:
             if exc.code in ("permit_used", "slot_taken"):
                 # Made, and the answer was lost as the node died.
                 self.made.add((name, asset))

@@ -10,7 +10,7 @@ from typing import Protocol
 import trio
 from nacl.signing import SigningKey
 
-from comity.gossip.transport import Bounds, Handler, Peer, PeerEvent, PeerName, Transport
+from comity.gossip.transport import ConnectionLimits, Peer, PeerEvent, PeerName, RequestHandler, Transport
 from memory_network import MemoryNetwork, MemoryTransport
 
 DEADLINE_S = 8.0
@@ -88,9 +88,9 @@ class Road:
     async def start(
         self,
         name: str,
-        handler: Handler,
+        handler: RequestHandler,
         *,
-        bounds: Bounds | None = None,
+        bounds: ConnectionLimits | None = None,
         again: Site | None = None,
         topic: str = "",
         first_number: int = 1,
@@ -127,7 +127,11 @@ class Road:
         return site
 
     async def pair(
-        self, left: Handler, right: Handler, *, bounds: tuple[Bounds, Bounds] | None = None
+        self,
+        left: RequestHandler,
+        right: RequestHandler,
+        *,
+        bounds: tuple[ConnectionLimits, ConnectionLimits] | None = None,
     ) -> tuple[Site, Site]:
         """Two nodes that know each other and can be asked."""
         a = await self.start("north", left, bounds=bounds and bounds[0])

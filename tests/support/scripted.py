@@ -13,7 +13,7 @@ import pandas as pd
 import comity
 import command_line
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from example_project import list_columns
 from ports import free_ports
 from receivers import Receiver, receiver
@@ -61,7 +61,7 @@ def running_clinic() -> Generator[Clinic]:
     """A coalition of one that also serves workers, and posts events of OpenLineage."""
     with receiver() as lineage, studies() as here:
         north = here.member(NORTH)
-        file = Home(north.home).config
+        file = NodeDirectory(north.home).config
         settings = {"workers_listen": f"127.0.0.1:{free_ports(1)[0]}", "openlineage_url": lineage.url}
         write_config(file, replace(read_config(file), **settings), replace=True)
         yield Clinic(north, here.found("home", [north], POLICY, RULES), lineage)
@@ -78,7 +78,7 @@ def clinic_of_the_page() -> Generator[Member]:
         list_columns(PAGE, site / "policy.toml")
         text, rules = ((site / name).read_text() for name in ("policy.toml", "policy.cedar"))
         node = here.member("clinic.example")
-        file = Home(node.home).config
+        file = NodeDirectory(node.home).config
         write_config(file, replace(read_config(file), purpose="operations"), replace=True)
         here.found("home", [node], text, rules[rules.index('@id("personal-stays")') :])
         yield node

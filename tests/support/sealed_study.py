@@ -10,8 +10,8 @@ import pandas as pd
 
 import comity
 from agents import serving
-from comity.node.client import StepAnswer
-from comity.node.client.key_transport import Keys, KeysForm, Recipient, Unwrapper
+from comity.node.client import StepResponse
+from comity.node.client.key_transport import KeysByHeader, KeysRequest, KeyUnwrapper, Recipient
 from scripted import copy, files, make
 from studies import INSTITUTE, NORTH, Member, Studies, policy
 
@@ -79,9 +79,9 @@ def sealed_study(here: Studies, text: str = SEALED, rules: str = "", *others: Me
     return study
 
 
-def keys_for(member: Member, answer: StepAnswer, asset: str = RELEASED) -> Keys:
+def keys_for(member: Member, answer: StepResponse, asset: str = RELEASED) -> KeysByHeader:
     """The keys that a program with the bridge's token gets under a permit."""
-    own = Unwrapper()
-    said = member.bridge.keys(KeysForm(Recipient(own.public), answer.intent, [asset]))
+    own = KeyUnwrapper()
+    said = member.bridge.keys(KeysRequest(Recipient(own.public), answer.intent, [asset]))
     assert not said.waits_for
     return {heading: key for each in said.wrapped for heading, key in own.unwrap(each).items()}

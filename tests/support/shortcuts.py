@@ -84,7 +84,7 @@ def _list_own_sources_once() -> None:
             file for file in imported_by(path) if file.startswith(clone) or not path.startswith(_TESTS)
         }
     )
-    code = caller.Code = once(sources.Code)
+    code = caller.ProjectCode = once(sources.ProjectCode)
     if bridge := sys.modules.get("comity.dagster_bridge.introspection.asset_sources"):
         bridge.Code = code
 
@@ -93,11 +93,11 @@ def _read_records_once() -> None:
     record_digest, environment = measurement._record_digest, os.path.realpath(sys.prefix) + os.sep
 
     @functools.cache
-    def read(record: Path, name: str, place: str) -> tuple[bytes, measurement._Installed]:
-        seen = measurement._Installed(place, ())
+    def read(record: Path, name: str, place: str) -> tuple[bytes, measurement._InstallDirectory]:
+        seen = measurement._InstallDirectory(place, ())
         return record_digest(record, name, seen), seen
 
-    def remembered(record: Path, name: str, installed: measurement._Installed) -> bytes:
+    def remembered(record: Path, name: str, installed: measurement._InstallDirectory) -> bytes:
         if not installed.place.startswith(environment):
             return record_digest(record, name, installed)
         digest, seen = read(record, name, installed.place)

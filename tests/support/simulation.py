@@ -20,21 +20,21 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.tally import full_extents
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.requester import (
     Event,
     IntentFiled,
-    NewsArrived,
-    SendAsk,
-    StandingChanged,
+    SendVoteRequest,
+    StatusChanged,
     TimePassed,
+    UpdatesArrived,
     VoteArrived,
     VoterAbstained,
     WakeAt,
 )
-from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote
+from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
 from comity.protocol.bodies.execution import Permit, Refusal, Vote
-from comity.protocol.bodies.outcome import Mode, Outcome, execute, extent_within, supports
+from comity.protocol.bodies.outcome import Outcome, OutcomeKind, execute, extent_within, supports
 from comity.protocol.serialization.envelope import SignedRecord
 from world import START, Organization, World
 
@@ -118,9 +118,9 @@ class Simulation:
 
     # The machines
 
-    def handle(self, name: str, event: Event | AskArrived) -> tuple[object, ...]:
+    def handle(self, name: str, event: Event | VoteRequestArrived) -> tuple[object, ...]:
         """Give an event to a member's voter or requester. Returns the effects."""
-        if isinstance(event, AskArrived):
+        if isinstance(event, VoteRequestArrived):
             return self.world[name].voter.handle(int(self.now), event)
         return self.world[name].requester.handle(self.now, event)
 
@@ -137,7 +137,7 @@ class Simulation:
                     self.at(self.now + 5.0, arrive)
                     return
                 self.world[name].holdings.admit([record])
-                self.request(name, NewsArrived())
+                self.request(name, UpdatesArrived())
 
             self.at(START + at + self._random.uniform(0.0, 3.0), arrive)
 
@@ -146,10 +146,10 @@ class Simulation:
             return
         for effect in self.handle(name, event):
             match effect:
-                case SendAsk(ask, attached, members):
+                case SendVoteRequest(ask, attached, members):
                     for member in members:
                         self._ask(name, member, ask, attached)
-                case StandingChanged(intent, standing):
+                case StatusChanged(intent, standing):
                     self.settled[intent] = standing
                     self.note("settled", name, intent.hex(), standing)
                 case WakeAt(at):
@@ -158,7 +158,7 @@ class Simulation:
                     pass
 
     def _ask(self, source: str, target: str, ask: SignedRecord, attached: tuple[SignedRecord, ...]) -> None:
-        asked = AskArrived(ask, attached)
+        asked = VoteRequestArrived(ask, attached)
 
         def deliver() -> None:
             organization = self.world[target]
@@ -168,7 +168,7 @@ class Simulation:
                         liar = self.liars.get(target)
                         for answer in liar(self, organization, vote) if liar else [vote]:
                             self._vote(target, source, ask_id, answer)
-                    case Decline():
+                    case SendDecline():
                         declined = VoterAbstained(target, effect.ask, effect.code, effect.missing)
                         self.note("declined", target, effect.code)
                         self.send(target, source, partial(self.request, source, declined), declined)
@@ -202,7 +202,7 @@ class Simulation:
         assert not set(permits) & set(refusals), "a permit and a refusal for one (intent, t)"
 
 
-def check_permit(body: Permit, holdings: Holdings) -> None:
+def check_permit(body: Permit, holdings: RecordSet) -> None:
     """Against a plain reading of the rule, not the product's tally."""
     epoch = holdings.epoch
     voters: dict[str, Vote] = {}
@@ -236,7 +236,7 @@ def naysayer(simulation: Simulation, organization: Organization, vote: SignedRec
             organization,
             vote,
             lambda full: Outcome(
-                mode=Mode.REFUSE, extent=msgspec.structs.replace(full, items=(), columns=())
+                mode=OutcomeKind.REFUSE, extent=msgspec.structs.replace(full, items=(), columns=())
             ),
         )
     ]

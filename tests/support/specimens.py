@@ -16,24 +16,23 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.signing import SigningKey, add_signature, sign_record
-from comity.protocol.bodies.accountability import Checkpoint, Cosignature, Erased, Misbehaviour
+from comity.protocol.bodies.accountability import Checkpoint, Cosignature, ErasureRecord, MisbehaviorProof
 from comity.protocol.bodies.execution import (
-    Actuation,
     Appraisal,
-    Ask,
     Attestation,
     Challenge,
     Claim,
-    ClassJudgement,
     CodeReference,
     Content,
     ContextMeasurement,
+    GroupEvaluation,
     Intent,
-    Item,
-    ItemClass,
     LaunchTicket,
+    MaterializationRecord,
     Metering,
     Observation,
+    OutputPartition,
+    PartitionGroup,
     Permit,
     Refusal,
     RunReference,
@@ -43,6 +42,7 @@ from comity.protocol.bodies.execution import (
     Transition,
     Verification,
     Vote,
+    VoteRequest,
 )
 from comity.protocol.bodies.governance import (
     Acknowledgement,
@@ -68,17 +68,17 @@ from comity.protocol.bodies.governance import (
     Suspension,
     Taxonomy,
 )
-from comity.protocol.bodies.outcome import Cause, Extent, Mode, Obligation, Outcome
+from comity.protocol.bodies.outcome import Cause, Extent, Obligation, Outcome, OutcomeKind
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.vouchers import (
     Destination,
-    RecognisedEpoch,
+    RecognizedEpoch,
     Voucher,
+    VoucherSignature,
     VoucherStatement,
-    Word,
 )
-from comity.protocol.pooling.records import Offer, Question
-from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.pooling.records import Offer, PooledQuery
+from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
 from comity.protocol.serialization.identifiers import sha256
 
@@ -111,7 +111,7 @@ class Pen:
     authority: bytes | None = None
     coalition: bytes | None = None
 
-    def write(self, kind: str, body: Form, at: int = T0, **header: Any) -> SignedRecord:
+    def write(self, kind: str, body: CanonicalStruct, at: int = T0, **header: Any) -> SignedRecord:
         """Sign a record. The body's salt follows from kind and author."""
         salted = msgspec.structs.replace(body, salt=digest(f"salt {kind} {self.name}"))
         data = encode(salted)
@@ -147,7 +147,7 @@ STATE = GovernanceState(
 )
 FIVE_ROWS = Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5})
 RESTRICTED = Outcome(
-    mode=Mode.RESTRICT,
+    mode=OutcomeKind.RESTRICT,
     extent=Extent(items=((0, 0),), columns=((1, 2), (4, 4))),
     obligations=(FIVE_ROWS,),
     causes=(
@@ -156,7 +156,7 @@ RESTRICTED = Outcome(
     ),
 )
 REFUSED = Outcome(
-    mode=Mode.REFUSE,
+    mode=OutcomeKind.REFUSE,
     extent=Extent(items=((0, 0),), columns=((0, 4),)),
     causes=(Cause(code="credential_expired", parameters={"not_after": T0}),),
 )
@@ -295,9 +295,9 @@ def _governance(made: dict[str, SignedRecord], owner: Pen) -> None:
 def _asked(made: dict[str, SignedRecord], node: Pen) -> None:
     credential = made["credential"].id
     columns = ("inst", "time", "status", "age", "sex")
-    group = ItemClass(
+    group = PartitionGroup(
         asset=f"{NORTH}/released",
-        items=(Item(generation=2, partition="2026-01", previous=digest("actuation before")),),
+        items=(OutputPartition(generation=2, partition="2026-01", previous=digest("actuation before")),),
         columns=columns,
         inputs=(digest("actuation of patients"),),
         media_type="text/csv",
@@ -355,8 +355,8 @@ def _asked(made: dict[str, SignedRecord], node: Pen) -> None:
     )
 
 
-def ask_body(coalition: bytes, intent: bytes, relied: list[bytes]) -> Ask:
-    return Ask(
+def ask_body(coalition: bytes, intent: bytes, relied: list[bytes]) -> VoteRequest:
+    return VoteRequest(
         salt=SALT,
         intent=intent,
         t=T0 + 10,
@@ -375,7 +375,7 @@ def vote_body(made: Mapping[str, SignedRecord], outcome: Outcome) -> Vote:
         epoch=made["epoch"].id,
         engine=digest("engine"),
         expires=T0 + 610,
-        judgements=(ClassJudgement(outcome=outcome, weight=600_000, state=STATE, live=(SOUTH,)),),
+        judgements=(GroupEvaluation(outcome=outcome, weight=600_000, state=STATE, live=(SOUTH,)),),
         working=digest("working"),
     )
 
@@ -394,7 +394,7 @@ def _decided(made: dict[str, SignedRecord], nodes: Mapping[str, Pen]) -> None:
     }
     claim = Claim(
         index=0,
-        mode=Mode.RESTRICT,
+        mode=OutcomeKind.RESTRICT,
         extent=RESTRICTED.extent,
         state=STATE,
         obligations=RESTRICTED.obligations,
@@ -407,7 +407,7 @@ def _decided(made: dict[str, SignedRecord], nodes: Mapping[str, Pen]) -> None:
     contrary = north.write("vote", vote_body(made, REFUSED))
     made["misbehaviour"] = south.write(
         "misbehaviour",
-        Misbehaviour(
+        MisbehaviorProof(
             salt=SALT,
             rule="two_votes",
             records=tuple(r.encoded() for r in sorted((made["vote"], contrary), key=lambda r: r.id)),
@@ -430,7 +430,7 @@ def _done(made: dict[str, SignedRecord], node: Pen, owner: Pen) -> None:
         partition="2026-01",
     )
     made["start"] = node.write("start", start, T0 + 20)
-    actuation = Actuation(
+    actuation = MaterializationRecord(
         salt=SALT,
         intent=made["intent"].id,
         permit=made["permit"].id,
@@ -462,7 +462,10 @@ def _done(made: dict[str, SignedRecord], node: Pen, owner: Pen) -> None:
     )
     _later(made, node, owner)
     made["erased"] = owner.write(
-        "erased", Erased(salt=SALT, ground="retention_ended"), T0 + YEAR, subject=(made["launch_ticket"].id,)
+        "erased",
+        ErasureRecord(salt=SALT, ground="retention_ended"),
+        T0 + YEAR,
+        subject=(made["launch_ticket"].id,),
     )
 
 
@@ -538,7 +541,7 @@ def _attested_and_logged(made: dict[str, SignedRecord], node: Pen) -> None:
         ),
         T0 + 21,
     )
-    below = RecognisedEpoch(SALT, b"an epoch of another coalition", (b"a commit",))
+    below = RecognizedEpoch(SALT, b"an epoch of another coalition", (b"a commit",))
     made["recognised_epoch"] = node.write("recognised_epoch", below, T0 + 21, subject=(digest("before"),))
     onward = (Destination(digest("nation"), "*/pooled", "study"),)
     statement = VoucherStatement(
@@ -550,7 +553,7 @@ def _attested_and_logged(made: dict[str, SignedRecord], node: Pen) -> None:
         T0 + 86_400,
         onward,
     )
-    words = (Word(b"an observation", b"its certificate"),)
+    words = (VoucherSignature(b"an observation", b"its certificate"),)
     made["voucher"] = node.write(
         "voucher",
         Voucher(SALT, statement, words, (made["recognised_epoch"].id,)),
@@ -585,7 +588,7 @@ def _of_pooling(node, credential):
     limits = (10, 20, digest("memory"), (NORTH,), "officer", ("age",))
     offer = Offer(SALT, "visits", digest("terms"), T0 + 86_400, *limits, forgets=True)
     asked = ("SELECT count(*) FROM visits", "study", credential, (NORTH,), T0 + 86_400)
-    question = Question(SALT, "visits", digest("terms"), *asked)
+    question = PooledQuery(SALT, "visits", digest("terms"), *asked)
     return {
         "offer": node.write("offer", offer, T0 + 21),
         "question": node.write("question", question, T0 + 21),

@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 
 from comity.node.client.step_schemas import (
-    ActuationForm,
-    InputForm,
-    OutputForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
+    InputSpec,
+    MaterializationRequest,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
@@ -22,26 +22,26 @@ from world import World
 CODE = sha256(b"code").hex()
 
 
-def defaults(world: World, name: str) -> credentials_and_tickets.Defaults:
-    return credentials_and_tickets.Defaults(
+def defaults(world: World, name: str) -> credentials_and_tickets.StepDefaults:
+    return credentials_and_tickets.StepDefaults(
         purpose="care", credential=world[name].credentials["automation/main"][1].id
     )
 
 
-def step(output: str, *inputs: str, run: str = "run-1", **changes: object) -> StepForm:
-    form = StepForm(
+def step(output: str, *inputs: str, run: str = "run-1", **changes: object) -> StepRequest:
+    form = StepRequest(
         orchestrator="dagster",
         run=run,
         step=output,
         job="job",
         code=CODE,
-        outputs=[OutputForm(asset=output)],
-        inputs=[InputForm(asset=name) for name in inputs],
+        outputs=[OutputSpec(asset=output)],
+        inputs=[InputSpec(asset=name) for name in inputs],
     )
     return dataclasses.replace(form, **changes)
 
 
-async def submit(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
+async def submit(node: RunningNode, world: World, form: StepRequest) -> StepResponse:
     for entry in form.inputs:
         if "/" in entry.asset:
             await node.service.fetch_head(entry.asset, entry.partition)
@@ -58,16 +58,16 @@ def settled(node: RunningNode, intent: bytes) -> bool:
     return tracked is not None and tracked.standing != "asking"
 
 
-async def make(node: RunningNode, answer: StepAnswer, content: bytes, columns: tuple[str, ...] = ()) -> str:
+async def make(node: RunningNode, answer: StepResponse, content: bytes, columns: tuple[str, ...] = ()) -> str:
     """Do the work: start, then say what was made. Returns the sidecar."""
     output = answer.outputs[0]
     started = await node.service.call(
-        lambda: starts.start(node.core, StartForm(answer.intent, output.asset, output.partition))
+        lambda: starts.start(node.core, StartRequest(answer.intent, output.asset, output.partition))
     )
     made = await node.service.call(
         lambda: materializations.actuate(
             node.core,
-            ActuationForm(
+            MaterializationRequest(
                 intent=answer.intent,
                 start=started.start,
                 asset=output.asset,

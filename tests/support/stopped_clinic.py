@@ -19,7 +19,7 @@ from audited import month, until
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import COSIGNS, Verifier, checkpoint_of, cosign, parse_note
 from comity.node.client.audit_client import AuditClient
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from houses import short_folder, street
 from older_stores import sql
@@ -48,13 +48,15 @@ OUTSIDE = Verifier("witness.example", COSIGNS, OUTSIDER.public)
 class Clinic:
     """A stopped node with a refusal between two versions, and the report that it made while it ran."""
 
-    home: Home
+    home: NodeDirectory
     first: Path
     summary: Any
     refusal: str
 
     def copy(self, place: Path, script: str = "") -> Clinic:
-        home = Home(Path(shutil.copytree(self.home.path, place / f"home{len(list(place.iterdir()))}")))
+        home = NodeDirectory(
+            Path(shutil.copytree(self.home.path, place / f"home{len(list(place.iterdir()))}"))
+        )
         with closing(sqlite3.connect(home.store)) as store:
             store.executescript(script)
         return Clinic(home, self.first, self.summary, self.refusal)

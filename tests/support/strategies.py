@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from comity import protocol
 from comity.protocol.bodies.outcome import Extent, ranges_of
 from comity.protocol.limits import INT_MAX, INT_MIN
-from comity.protocol.pooling.terms import Column, Terms
-from comity.protocol.serialization.encoding import Form
+from comity.protocol.pooling.terms import Column, TableTerms
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import SHOWN
 
 for module in pkgutil.walk_packages(protocol.__path__, "comity.protocol."):
@@ -40,10 +40,10 @@ values = st.recursive(
 """The value model. Maps come in any order: `encode` sorts them."""
 
 
-def forms() -> list[type[Form]]:
+def forms() -> list[type[CanonicalStruct]]:
     """Every form of the protocol, by name."""
-    found: set[type[Form]] = set()
-    queue: list[type[Form]] = [Form]
+    found: set[type[CanonicalStruct]] = set()
+    queue: list[type[CanonicalStruct]] = [CanonicalStruct]
     while queue:
         for form in queue.pop().__subclasses__():
             queue.append(form)
@@ -53,7 +53,7 @@ def forms() -> list[type[Form]]:
 
 
 @functools.cache
-def of_form(form: type[Form]) -> st.SearchStrategy[Any]:
+def of_form(form: type[CanonicalStruct]) -> st.SearchStrategy[Any]:
     """Well-formed values of a form. Optional fields are absent half of the time."""
     if form is Extent:
         return st.builds(
@@ -83,13 +83,16 @@ def _column(*, measure: bool, **fields: Any) -> Column:
     return Column(measure=measure and is_number and not is_flag, **fields)
 
 
-def _terms(*, columns: tuple[Column, ...], person: str | None, **fields: Any) -> Terms:
+def _terms(*, columns: tuple[Column, ...], person: str | None, **fields: Any) -> TableTerms:
     by_name = {column.name.casefold(): column for column in columns}
     is_taken = (person or "").casefold() in by_name
-    return Terms(columns=tuple(by_name.values()), person=None if is_taken else person, **fields)
+    return TableTerms(columns=tuple(by_name.values()), person=None if is_taken else person, **fields)
 
 
-_CONSISTENT: dict[type[Form], Callable[..., Form]] = {Column: _column, Terms: _terms}
+_CONSISTENT: dict[type[CanonicalStruct], Callable[..., CanonicalStruct]] = {
+    Column: _column,
+    TableTerms: _terms,
+}
 """Builders of forms whose fields depend on each other."""
 
 

@@ -22,21 +22,21 @@ from structlog.testing import capture_logs
 
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine_ids import engine_id, vectors_digest
-from comity.gossip.transport import Handler
+from comity.gossip.transport import RequestHandler
 from comity.node.client import (
-    ActuationForm,
-    InputForm,
+    InputSpec,
+    MaterializationRequest,
     NodeClient,
-    OutputForm,
-    ReadForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
+    OutputSpec,
+    ReadRequest,
+    StartRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.coalition import epoch_signing
 from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
-from comity.node.node_dir.node_directory import Home
-from comity.node.run import HomeContents, read_home_contents, run_node
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import NodeDirectoryContents, read_home_contents, run_node
 from comity.node.store.snapshot import records_of_kind
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import sha256
@@ -82,12 +82,12 @@ def eventually(look: Callable[[], Any]) -> Any:
 
 class _Transport(LocalTransport):
     def __init__(
-        self, networks: Mapping[bytes, MemoryNetwork], coalition: bytes, key: bytes, handler: Handler
+        self, networks: Mapping[bytes, MemoryNetwork], coalition: bytes, key: bytes, handler: RequestHandler
     ) -> None:
         super().__init__(networks[coalition], key, handler)
         self._networks = networks
 
-    def for_coalition(self, coalition: bytes, handler: Handler) -> _Transport:
+    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> _Transport:
         return _Transport(self._networks, coalition, self.key, handler)
 
 
@@ -113,25 +113,27 @@ class Member:
         said = comity(*words, "--home", self.home, status=status)
         return said.output + said.errors
 
-    def form(self, outputs: str | Sequence[OutputForm], *inputs: str, **changes: Any) -> StepForm:
-        made = [OutputForm(outputs)] if isinstance(outputs, str) else list(outputs)
-        read = [InputForm(*name.split("@")) for name in inputs]
-        form = StepForm(
+    def form(self, outputs: str | Sequence[OutputSpec], *inputs: str, **changes: Any) -> StepRequest:
+        made = [OutputSpec(outputs)] if isinstance(outputs, str) else list(outputs)
+        read = [InputSpec(*name.split("@")) for name in inputs]
+        form = StepRequest(
             "dagster", f"run-{next(_RUNS)}", made[0].asset, "job", DIGEST, made, read, purpose="study"
         )
         return replace(form, **{"context": CONTEXT, "wait_s": 10.0, **changes})
 
-    def step(self, outputs: str | Sequence[OutputForm], *inputs: str, **changes: Any) -> StepAnswer:
+    def step(self, outputs: str | Sequence[OutputSpec], *inputs: str, **changes: Any) -> StepResponse:
         return submit_for_votes(self.bridge, self.form(outputs, *inputs, **changes))
 
-    def work(self, answer: StepAnswer, content: bytes = b"rows") -> dict[str, Any]:
+    def work(self, answer: StepResponse, content: bytes = b"rows") -> dict[str, Any]:
         """Begin and record all that is permitted, in the order of the answer. Returns the answers by asset."""
         assert answer.outcome in ("execute", "restrict"), answer
         made = {}
         for output in answer.outputs:
-            started = self.bridge.start(StartForm(answer.intent, output.asset, output.partition, copies=True))
+            started = self.bridge.start(
+                StartRequest(answer.intent, output.asset, output.partition, copies=True)
+            )
             digest, size = sha256(content).hex(), len(content)
-            form = ActuationForm(
+            form = MaterializationRequest(
                 answer.intent, started.start, output.asset, digest, size, "text/csv", output.partition
             )
             made[output.asset.partition("/")[2]] = self.bridge.actuate(
@@ -140,11 +142,11 @@ class Member:
         return made
 
     def make(self, asset: str, *inputs: str, columns: Sequence[str] | None = None, **changes: Any) -> Any:
-        output = OutputForm(asset, columns=None if columns is None else list(columns), reversible=True)
+        output = OutputSpec(asset, columns=None if columns is None else list(columns), reversible=True)
         return self.work(self.step([output], *inputs, **changes))[asset]
 
     def read(self, asset: str, intent: str = "", content: bytes = b"rows") -> Any:
-        return self.bridge.read(ReadForm(intent, asset, sha256(content).hex(), len(content)))
+        return self.bridge.read(ReadRequest(intent, asset, sha256(content).hex(), len(content)))
 
     def version(self, asset: str, coalition: str = "") -> Any:
         """The newest version of an asset, as its lineage shows it."""
@@ -153,7 +155,9 @@ class Member:
     def records(self, coalition: str, *kinds: str) -> list[Any]:
         """The records in the store of one coalition."""
         (row,) = (each for each in self.comity("coalition", "list") if each["name"] == coalition)
-        home = next(each for each in Home(self.home).coalitions() if str(each.coalition) == row["file"])
+        home = next(
+            each for each in NodeDirectory(self.home).coalitions() if str(each.coalition) == row["file"]
+        )
         held = bytes.fromhex(row["coalition"])
         members = row["members"]
         return [
@@ -234,14 +238,16 @@ class Studies:
     def start(self, member: Member) -> None:
         stop, ended = trio.Event(), trio.Event()
 
-        def transport(house: HomeContents, handler: Handler) -> _Transport:
+        def transport(house: NodeDirectoryContents, handler: RequestHandler) -> _Transport:
             key = SigningKey.from_seed(house.transport_seed).public.value
             return _Transport(self._networks, house.file.coalition, key, handler)
 
         async def run(*, task_status: trio.TaskStatus[Any]) -> None:
             try:
                 options = {"clock": EarlierClock(), "make_transport": transport, "stop": stop}
-                await run_node(read_home_contents(Home(member.home)), ready=task_status.started, **options)
+                await run_node(
+                    read_home_contents(NodeDirectory(member.home)), ready=task_status.started, **options
+                )
             finally:
                 ended.set()
 
@@ -317,7 +323,7 @@ def prune(here: Studies, member: Member) -> None:
     """Remove all decisions that a node no longer needs, however young they are."""
     member.stop()
     removed = 0
-    for coalition in Home(member.home).coalitions():
+    for coalition in NodeDirectory(member.home).coalitions():
         with open_store(coalition.store) as store:
             planned = plan(store, EarlierClock().now() + 60)
             carry_out(store, planned, lambda _: None)

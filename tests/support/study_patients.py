@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.tables.pandas_types import pa
 
 
@@ -53,7 +53,7 @@ NUMBERS = {
     "hba1c": Number(42, 8, 0.3),
 }
 """Only `age` is also a key."""
-PATIENTS = Terms(
+PATIENTS = TableTerms(
     name="t",
     person="patient_id",
     least_group=5,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from comity.node.client.step_schemas import (
-    ActuationForm,
-    InputForm,
-    OutputForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
+    InputSpec,
+    MaterializationRequest,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.derived_state.automation_credentials import realm_under
 from comity.node.intents.deciding import decisions
@@ -30,22 +30,22 @@ async def asked(
     run: str = "1",
     reversible: bool = True,
     who: str = "automation/main",
-) -> StepAnswer:
+) -> StepResponse:
     credential = world[node.name].credentials[who][1]
     body: Any = decode_body(credential)
     realm = realm_under(body)
     for name in inputs:
         await node.service.fetch_head(name, "", realm)
-    form = StepForm(
+    form = StepRequest(
         orchestrator="dagster",
         run=f"run-{run}",
         step=output,
         job="job",
         code=sha256(b"code").hex(),
-        outputs=[OutputForm(asset=output, reversible=reversible)],
-        inputs=[InputForm(name) for name in inputs],
+        outputs=[OutputSpec(asset=output, reversible=reversible)],
+        inputs=[InputSpec(name) for name in inputs],
     )
-    defaults = credentials_and_tickets.Defaults(purpose="care", credential=credential.id)
+    defaults = credentials_and_tickets.StepDefaults(purpose="care", credential=credential.id)
     answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 
@@ -57,12 +57,14 @@ async def asked(
     return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
-async def made(node: RunningNode, answer: StepAnswer, content: bytes) -> bytes:
+async def made(node: RunningNode, answer: StepResponse, content: bytes) -> bytes:
     """Do what was permitted. Answers with the actuation."""
     assert answer.outcome == "execute", answer
     (output,) = answer.outputs
-    started = await node.service.call(lambda: starts.start(node.core, StartForm(answer.intent, output.asset)))
-    form = ActuationForm(
+    started = await node.service.call(
+        lambda: starts.start(node.core, StartRequest(answer.intent, output.asset))
+    )
+    form = MaterializationRequest(
         intent=answer.intent,
         start=started.start,
         asset=output.asset,

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import keyed
 from permits import permit_of
 
 Columns = dict[str, list[Any]]
 UUID = "0a1b2c3d-0000-4000-8000-00000000abcd"
-_VALUES = PermitValues({"own": b"o" * 32}, {"gone": ListedValues(b"k", keyed(b"k", "q")[:LISTED_BYTES])})
+_VALUES = PermitValues({"own": b"o" * 32}, {"gone": FilterListValues(b"k", keyed(b"k", "q")[:LISTED_BYTES])})
 
 
-def by_persons(column: str = "ward", rows: int = 2) -> TermForm:
-    return TermForm("min_group_rows", {"column": column, "rows": rows, "distinct": "patient"})
+def by_persons(column: str = "ward", rows: int = 2) -> CodedReason:
+    return CodedReason("min_group_rows", {"column": column, "rows": rows, "distinct": "patient"})
 
 
-def permit(columns: str, *more: TermForm) -> PermittedOutput:
+def permit(columns: str, *more: CodedReason) -> PermittedOutput:
     """A permit for some columns, under which each ward has two patients."""
     return permit_of("north/made", columns.split(), [by_persons(), *more], _VALUES)
 
@@ -44,22 +44,22 @@ COUNTED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
     "persons by float": (visits(a=[1.0, 1.0], b=[1.0, 2.0]), permit("ward"), {"ward": ["b", "b"]}),
     "persons before a mask": (
         visits(a=["p", "P"], b=["p", "q"]),
-        permit("ward patient", TermForm("fixed", {"column": "patient", "value": "x"})),
+        permit("ward patient", CodedReason("fixed", {"column": "patient", "value": "x"})),
         visits(b=["x", "x"]),
     ),
     "persons before a pseudonym": (
         visits(a=["p", "P"]),
-        permit("ward patient", TermForm("pseudonym", {"column": "patient"})),
+        permit("ward patient", CodedReason("pseudonym", {"column": "patient"})),
         visits(),
     ),
     "persons after a list": (
         visits(a=["p", "p", "q"], b=["p", "q", "r"]),
-        permit("ward", TermForm("without_listed", {"column": "patient", "list": "gone"})),
+        permit("ward", CodedReason("without_listed", {"column": "patient", "list": "gone"})),
         {"ward": ["b", "b"]},
     ),
     "persons and rows": (
         visits(a=["p", "q"], b=["p"] * 3, c=["p", "q", "q"]),
-        permit("ward", TermForm("min_group_rows", {"column": "ward", "rows": 3})),
+        permit("ward", CodedReason("min_group_rows", {"column": "ward", "rows": 3})),
         {"ward": ["c"] * 3},
     ),
     "persons of two groupings": (
@@ -70,7 +70,8 @@ COUNTED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
     "persons by two columns": (
         visits(a=[*"ppqr"], b=[*"pq"]) | {"day": [*"xxyyxy"]},
         permit(
-            "patient", TermForm("min_group_rows", {"columns": "ward|day", "rows": 2, "distinct": "patient"})
+            "patient",
+            CodedReason("min_group_rows", {"columns": "ward|day", "rows": 2, "distinct": "patient"}),
         ),
         {"patient": ["q", "r"]},
     ),

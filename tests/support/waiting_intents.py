@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from comity.attestation.state_machines.requester import Effect, NewsArrived, SendAsk, TimePassed, WakeAt
+from comity.attestation.state_machines.requester import (
+    Effect,
+    SendVoteRequest,
+    TimePassed,
+    UpdatesArrived,
+    WakeAt,
+)
 from comity.protocol.serialization.envelope import SignedRecord
 from stories import released, share
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
@@ -47,7 +53,7 @@ class Waiting:
     def events(self, *records: SignedRecord) -> Iterator[tuple[Effect, ...]]:
         """Tell the institute of records. Yields the effects of each event, until the requester has looked at all."""
         self.world.tell(*records, only=(INSTITUTE,))
-        effects = self.institute.requester.handle(LATER, NewsArrived())
+        effects = self.institute.requester.handle(LATER, UpdatesArrived())
         yield effects
         while WakeAt(LATER) in effects:
             effects = self.institute.requester.handle(LATER, TimePassed())
@@ -56,7 +62,7 @@ class Waiting:
     def hear(self, *records: SignedRecord) -> list[bytes]:
         """Tell the institute of records. Returns the intents that it asks for again."""
         effects = (effect for event in self.events(*records) for effect in event)
-        return [effect.ask.header.subject[0] for effect in effects if isinstance(effect, SendAsk)]
+        return [effect.ask.header.subject[0] for effect in effects if isinstance(effect, SendVoteRequest)]
 
     def considered(self) -> list[frozenset[bytes]]:
         return [each.considered for each in self.institute.requester.under_way()]

@@ -14,23 +14,23 @@ from random import Random
 import trio
 from msgspec.structs import replace
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.signing import key_id
 from comity.attestation.logs.notes import Checkpoint, checkpoint_of, cosign, parse_note, sign_note
 from comity.attestation.logs.origins import origin_of
-from comity.attestation.logs.tree import GrowingTree, consistency_proof
-from comity.attestation.logs.witness import AddCheckpoint, parse_request
+from comity.attestation.logs.tree import IncrementalMerkleTree, consistency_proof
+from comity.attestation.logs.witness import AddCheckpointRequest, parse_request
 from comity.gossip.transport import Peer
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
-from comity.node.core.own_log import OwnLog
-from comity.node.core.service import Service
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.own_log import NodeLog
+from comity.node.core.service import CoalitionService
 from comity.node.core.witnessing import WitnessTask
-from comity.node.store.state_rows import KeptCheckpoint
+from comity.node.store.state_rows import CheckpointRow
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.frames import (
-    CosignedFrame,
+    CosignatureFrame,
     CosignFrame,
     decode_answer,
     decode_request,
@@ -61,15 +61,15 @@ def history(name: str, size: int, same: int = 0) -> list[bytes]:
     return [sha256(f"{name if index >= same else ''} {index}".encode()) for index in range(size)]
 
 
-def shown(author: Author, origin: str, leaves: Sequence[bytes], old: int = 0) -> CosignFrame:
+def shown(author: SigningIdentity, origin: str, leaves: Sequence[bytes], old: int = 0) -> CosignFrame:
     """The request to cosign any leaves."""
 
     def hash_of(begin: int, end: int) -> bytes:
-        return GrowingTree(leaves[begin:end]).root()
+        return IncrementalMerkleTree(leaves[begin:end]).root()
 
     note = sign_note(str(Checkpoint(origin, len(leaves), hash_of(0, len(leaves)))), origin, author.signer)
     proof = tuple(consistency_proof(old, len(leaves), hash_of))
-    return CosignFrame(AddCheckpoint(old, proof, note.encoded()).encoded(), hash_of(0, old))
+    return CosignFrame(AddCheckpointRequest(old, proof, note.encoded()).encoded(), hash_of(0, old))
 
 
 def add_records(core: CoalitionCore, count: int, random: Random) -> None:
@@ -138,13 +138,13 @@ class Member:
         # As on a real disk after a power cut, and in a copy. Peers then read the feed from its beginning.
         store._incarnation = self.coalition.random.randbytes(16)
         clock = TrioClock(self.coalition.clock.now(), self.coalition.clock.zero)
-        identity = Identity(self.name, self.peer.name, self.author)
+        identity = NodeIdentity(self.name, self.peer.name, self.author)
         bodies = [decode_body(each, NodeCertificate) for each in self.certificates]
         store.node_keys, self.warned = frozenset(key_id(each.key) for each in bodies), None
-        OwnLog(identity, store, clock).begin(bodies)
+        NodeLog(identity, store, clock).begin(bodies)
         self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,), callbacks=DENY_ALL)
         self.core.admit([*world.common, *self.certificates])
-        self.service = Service(self.core, Inline())
+        self.service = CoalitionService(self.core, Inline())
         witnessing = WitnessTask(self.service)
         self.transport = Watched(self.coalition.network, self.peer.transport_key, self._answer)
         self.transport.member = self
@@ -164,10 +164,10 @@ class Member:
         data = await self.service.handle_request(peer, payload)
         if self is self.coalition.liar and self.coalition.is_stormy:
             answer = decode_answer(data)
-            return self._lie(answer) if isinstance(answer, CosignedFrame) else data
+            return self._lie(answer) if isinstance(answer, CosignatureFrame) else data
         return data
 
-    def _lie(self, answer: CosignedFrame) -> bytes:
+    def _lie(self, answer: CosignatureFrame) -> bytes:
         random, signer, name = self.coalition.random, self.author.signer, self.peer.name[9:]
         heard = list(self.coalition.notes)
         if not heard:
@@ -177,11 +177,11 @@ class Member:
         self.coalition.counts["lie"] += 1
         lies = (
             replace(answer, held=tuple(random.sample(heard, min(len(heard), 8)))),
-            CosignedFrame(b"", (sign_note(str(ahead), ahead.origin, signer).encoded(),)),
-            CosignedFrame(b"", (note.encoded().replace(note.text.encode(), str(ahead).encode()),)),
-            CosignedFrame(str(cosign(note, name, signer, 2**40)).encode(), answer.held),
-            CosignedFrame(random.randbytes(90), (random.randbytes(90),)),
-            CosignedFrame(),
+            CosignatureFrame(b"", (sign_note(str(ahead), ahead.origin, signer).encoded(),)),
+            CosignatureFrame(b"", (note.encoded().replace(note.text.encode(), str(ahead).encode()),)),
+            CosignatureFrame(str(cosign(note, name, signer, 2**40)).encode(), answer.held),
+            CosignatureFrame(random.randbytes(90), (random.randbytes(90),)),
+            CosignatureFrame(),
         )
         return encode_frame(random.choice(lies))
 
@@ -192,10 +192,10 @@ class Member:
     def see_request(self, note: bytes) -> None:
         said = checkpoint_of(parse_note(note))
         leaves = self.leaves()[: said.size]
-        assert GrowingTree(leaves).root() == said.root
+        assert IncrementalMerkleTree(leaves).root() == said.root
         synced = self.store.reborn("power")
-        kept = synced.find(KeptCheckpoint, said.origin, said.size)
-        newer = synced.every(KeptCheckpoint, said.origin, last=1)
+        kept = synced.find(CheckpointRow, said.origin, said.size)
+        newer = synced.every(CheckpointRow, said.origin, last=1)
         assert [each for each in newer if each.size >= said.size], "it left before it was synced"
         assert self.warned is None or kept is None or kept.at <= self.warned, "it signed after a warning"
         self.coalition.notes[note] = None
@@ -203,9 +203,9 @@ class Member:
 
     def see_answer(self, data: bytes) -> None:
         answer = decode_answer(data)
-        assert isinstance(answer, CosignedFrame)
+        assert isinstance(answer, CosignatureFrame)
         for checkpoint in (checkpoint_of(parse_note(each)) for each in answer.held):
-            is_lost = GrowingTree(self.leaves()[: checkpoint.size]).root() != checkpoint.root
+            is_lost = IncrementalMerkleTree(self.leaves()[: checkpoint.size]).root() != checkpoint.root
             if checkpoint.origin == self.core.log.origin and is_lost and self.warned is None:
                 self.warned = self.core.clock.now()
 
@@ -216,7 +216,9 @@ class Member:
             body = replace(decode_body(self.certificates[0], NodeCertificate), key=signer.public)
             self.certificates.append(self.organization.owner.write("node_certificate", body, now, name="n1"))
             genesis = self.coalition.world.genesis.id
-            self.author = Author(self.name, signer, sha256(b"salt"), self.certificates[-1].id, genesis)
+            self.author = SigningIdentity(
+                self.name, signer, sha256(b"salt"), self.certificates[-1].id, genesis
+            )
         if self.process.cancel_called:
             self.store = store
         else:

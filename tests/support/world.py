@@ -12,35 +12,35 @@ from typing import Any
 
 import msgspec
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.requester import (
     Effect,
     IntentFiled,
     Requester,
-    SendAsk,
-    StoreOwn,
+    SendVoteRequest,
+    StoreOwnRecords,
     TimePassed,
     VoteArrived,
     VoterAbstained,
     WakeAt,
 )
 from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
-from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote, Voter
+from comity.attestation.state_machines.voter import SendDecline, SendVote, Voter, VoteRequestArrived
 from comity.protocol.bodies.execution import (
-    Actuation,
     Attestation,
     CodeReference,
     Content,
     ContextMeasurement,
     Intent,
-    Item,
-    ItemClass,
     LaunchTicket,
+    MaterializationRecord,
     Metering,
     Observation,
+    OutputPartition,
+    PartitionGroup,
     Permit,
     RunReference,
     Start,
@@ -174,16 +174,16 @@ class Organization:
     coalition: bytes
     epoch: SignedRecord
     edition: Edition = Edition.SECOND
-    owner: Author = field(init=False)
-    node: Author = field(init=False)
+    owner: SigningIdentity = field(init=False)
+    node: SigningIdentity = field(init=False)
     certificate: SignedRecord = field(init=False)
-    holdings: Holdings = field(init=False)
+    holdings: RecordSet = field(init=False)
     voter: Voter = field(init=False)
     requester: Requester = field(init=False)
-    credentials: dict[str, tuple[Author, SignedRecord]] = field(default_factory=dict)
+    credentials: dict[str, tuple[SigningIdentity, SignedRecord]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.owner = Author(
+        self.owner = SigningIdentity(
             self.name, key(self.name), sha256(f"salt {self.name}".encode()), None, self.coalition
         )
         self.certificate = self.certify("n1")
@@ -192,7 +192,7 @@ class Organization:
 
     def reset(self, started: int = START - 3600) -> None:
         """Begin again with empty holdings."""
-        self.holdings = Holdings({ENGINE: self.edition})
+        self.holdings = RecordSet({ENGINE: self.edition})
         self.holdings.adopt(self.epoch)
         self.voter = Voter(self.node, self.holdings, started)
         self.requester = Requester(self.node, self.holdings, started)
@@ -210,8 +210,8 @@ class Organization:
             "node_certificate", msgspec.structs.replace(body, **changes), START - YEAR, name=node
         )
 
-    def node_author(self, node: str, certificate: SignedRecord) -> Author:
-        return Author(
+    def node_author(self, node: str, certificate: SignedRecord) -> SigningIdentity:
+        return SigningIdentity(
             self.name,
             key(f"{self.name}/node/{node}"),
             sha256(f"salt node {self.name}".encode()),
@@ -249,7 +249,7 @@ class Organization:
         body = msgspec.structs.replace(body, **changes)
         issuer = self.owner if under is None else self.credentials[under][0]
         record = issuer.write("credential", body, START - 500, name=who)
-        holder = Author(
+        holder = SigningIdentity(
             self.name,
             key(f"{self.name}/{held_by or who}"),
             sha256(f"salt {subject}".encode()),
@@ -278,12 +278,14 @@ class Organization:
         )
         return self.owner.write("transition", msgspec.structs.replace(body, **changes), START - 300)
 
-    def revoke(self, subject: bytes, by: Author | None = None, kind: str = "revocation") -> SignedRecord:
+    def revoke(
+        self, subject: bytes, by: SigningIdentity | None = None, kind: str = "revocation"
+    ) -> SignedRecord:
         return (by or self.owner).write(
             kind, Revocation(salt=NO_SALT, reason="key_lost"), START, subject=(subject,)
         )
 
-    def suspend(self, subject: bytes, until: int, by: Author | None = None) -> SignedRecord:
+    def suspend(self, subject: bytes, until: int, by: SigningIdentity | None = None) -> SignedRecord:
         body = Suspension(salt=NO_SALT, reason="under_review", until=until)
         return (by or self.owner).write("suspension", body, START, subject=(subject,))
 
@@ -296,17 +298,17 @@ class Organization:
         run: str = "run-1",
         purpose: str = "care",
         realm: str = "production",
-        author: Author | None = None,
-        groups: tuple[ItemClass, ...] | None = None,
+        author: SigningIdentity | None = None,
+        groups: tuple[PartitionGroup, ...] | None = None,
         at: int = START,
         under: SignedRecord | None = None,
         **changes: Any,
     ) -> SignedRecord:
         """An intent for assets of this organization (local names), or for given classes; under a launch ticket."""
         classes = groups or tuple(
-            ItemClass(
+            PartitionGroup(
                 asset=asset if "/" in asset and "." in asset.split("/")[0] else f"{self.name}/{asset}",
-                items=(Item(generation=1),),
+                items=(OutputPartition(generation=1),),
                 columns=tuple(columns),
                 inputs=tuple(sorted(inputs)),
                 reversible=True,
@@ -409,7 +411,7 @@ class Organization:
         claim = body.claims[index]
         intent = self.holdings.get(body.intent)
         assert intent is not None
-        group: ItemClass = intent.body.classes[claim.index]
+        group: PartitionGroup = intent.body.classes[claim.index]
         item = group.items[claim.extent.items[0][0]]
         start = self.node.write(
             "start",
@@ -430,7 +432,7 @@ class Organization:
         )
         from comity.attestation.evaluation.lineage import state_after
 
-        actuation = Actuation(
+        actuation = MaterializationRecord(
             salt=NO_SALT,
             intent=intent.id,
             permit=permit.id,
@@ -492,7 +494,7 @@ class World:
             ballot_keys=tuple(key(f"{name}/node/n1").public for name in names) if ballots else (),
             critical=("ballot_keys",) if ballots else (),
         )
-        founder = Author(names[0], key(names[0]), sha256(b"salt of the genesis"))
+        founder = SigningIdentity(names[0], key(names[0]), sha256(b"salt of the genesis"))
         genesis = founder.write("epoch", body, START - YEAR)
         for name in names[1:]:
             genesis = add_signature(genesis, key(name))
@@ -547,16 +549,16 @@ class World:
             effect = queue.pop(0)
             if isinstance(effect, WakeAt):
                 wakes.append(effect)
-            if isinstance(effect, StoreOwn) or not isinstance(effect, SendAsk):
+            if isinstance(effect, StoreOwnRecords) or not isinstance(effect, SendVoteRequest):
                 continue
             for name in effect.members:
                 if name in down:
                     continue
-                asked = AskArrived(effect.ask, effect.attached)
+                asked = VoteRequestArrived(effect.ask, effect.attached)
                 for answer in self.members[name].voter.handle(int(now), asked):
                     if isinstance(answer, SendVote):
                         queue.extend(requester.handle(now, VoteArrived(answer.ask, answer.vote)))
-                    elif isinstance(answer, Decline):
+                    elif isinstance(answer, SendDecline):
                         declined = VoterAbstained(name, answer.ask, answer.code, answer.missing)
                         queue.extend(requester.handle(now, declined))
         return wakes
@@ -568,6 +570,6 @@ def digest_of(body: msgspec.Struct) -> bytes:
     return sha256(encode(body))
 
 
-def write_exact(author: Author, kind: str, body: Any) -> SignedRecord:
+def write_exact(author: SigningIdentity, kind: str, body: Any) -> SignedRecord:
     """Write a record whose body keeps its own salt, as taxonomy and policies do (the epoch names their digest)."""
     return author.write_exact(kind, body, START - YEAR, name=kind)

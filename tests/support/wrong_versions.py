@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.node.client.step_schemas import TermForm, VerificationForm
+from comity.node.client.step_schemas import CodedReason, VerificationRequest
 from comity.node.core.heads import standing_heads
 from comity.node.intents.execution import verifications
 from comity.node.views import lineage as ancestry
@@ -15,7 +15,7 @@ from world import INSTITUTE, NORTH, SOUTH, World
 
 
 async def say(node: RunningNode, version: bytes, outcome: Any = "failed") -> Any:
-    form = VerificationForm(version.hex(), outcome, checks=[TermForm("row_count_wrong")])
+    form = VerificationRequest(version.hex(), outcome, checks=[CodedReason("row_count_wrong")])
     return await node.service.call(lambda: verifications.verify_version(node.core, form))
 
 

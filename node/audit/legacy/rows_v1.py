@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from comity.attestation.evaluation.approvals import DECLINED
-from comity.node.audit.adverse_records import Findings
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.rows import Row
-from comity.node.audit.rows_from_records import Matter, Request, copy_row, in_order
-from comity.node.store.history import Stored
+from comity.node.audit.adverse_records import AdverseRecordFinder
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.rows import ReportRow
+from comity.node.audit.rows_from_records import IntentRowBuilder, RowSource, copy_row, in_order
+from comity.node.store.history import StoredRecord
 
 NOTE: Final = (
     "this report uses the format of an earlier Comity version. It shows only the last permit for each request, omits"
@@ -23,15 +23,15 @@ NOTE: Final = (
 )
 
 
-def rows_of(matter: Matter, past: PastGovernance, findings: Findings) -> list[Row]:
+def rows_of(matter: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
     if matter.root.header.kind == "intent":
-        return list(_FirstRequest(matter, past, findings).rows())
+        return list(_V1IntentRowBuilder(matter, past, findings).rows())
     row = copy_row(matter, past, _revocations(matter.root, matter))
     row.rows_made = 0
     return [row]
 
 
-def is_hidden(row: Row, shown: Sequence[Row]) -> bool:
+def is_hidden(row: ReportRow, shown: Sequence[ReportRow]) -> bool:
     """Whether the rows of an asset in the first form lack a row of today, or contradict it."""
     if row.answer:
         return not any(
@@ -41,7 +41,7 @@ def is_hidden(row: Row, shown: Sequence[Row]) -> bool:
     return not any((old.decision, old.versions) == (row.decision, row.versions) for old in shown)
 
 
-def _revocations(record: Stored, matter: Matter) -> list[Stored]:
+def _revocations(record: StoredRecord, matter: RowSource) -> list[StoredRecord]:
     """The revocations of a record by any key of its organization."""
     return [
         other
@@ -52,8 +52,8 @@ def _revocations(record: Stored, matter: Matter) -> list[Stored]:
     ]
 
 
-class _FirstRequest(Request):
-    def rows(self) -> Iterator[Row]:
+class _V1IntentRowBuilder(IntentRowBuilder):
+    def rows(self) -> Iterator[ReportRow]:
         ordered = sorted(
             self.decisions,
             key=lambda decision: (decision.header.kind == "permit", decision.header.at, decision.id),
@@ -72,7 +72,7 @@ class _FirstRequest(Request):
             row.rows_made = sum(version.body.content.rows for version in versions)
             yield row
 
-    def _add_last_answers(self, row: Row, decision: Stored | None) -> None:
+    def _add_last_answers(self, row: ReportRow, decision: StoredRecord | None) -> None:
         relied = self.relied(decision)
         approved, declined = set[str](), dict[str, str]()
         for word in sorted(self.words, key=lambda answer: (answer.header.at, answer.id)):

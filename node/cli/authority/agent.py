@@ -21,7 +21,7 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from comity.node.client.agent_client import AgentClient
     from comity.node.client.agent_schemas import AgentCall, AgentCredential, AgentDetails
-    from comity.node.signing.agents import Narrowing, Owner
+    from comity.node.signing.agents import AgentController, DelegationLimits
     from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app("agent", "Monitor agents' requests, and suspend, resume, or restrict agents.")
@@ -38,7 +38,7 @@ KeyOption = Annotated[
         "--key",
     ),
 ]
-Several = list[str] | None
+OptionalStrings = list[str] | None
 WaitOption = Annotated[
     int,
     number(
@@ -175,10 +175,10 @@ def _credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
     return [row for row in rows if meant in ("", row["coalition"])]
 
 
-def _owner(at: SigningOptions, key: Path | None) -> Owner:
-    from comity.node.signing.agents import Owner
+def _owner(at: SigningOptions, key: Path | None) -> AgentController:
+    from comity.node.signing.agents import AgentController
 
-    return Owner(at.hand(), key, at.organization_key)
+    return AgentController(at.hand(), key, at.organization_key)
 
 
 def _is_usable(row: AgentCredential) -> bool:
@@ -243,13 +243,13 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
         name: NameArgument,
         key: KeyOption = None,
         read: Annotated[
-            Several,
+            OptionalStrings,
             option(
                 "PATTERN", "Only allow the agent to query assets that match this pattern. Can be repeated."
             ),
         ] = None,
         asset: Annotated[
-            Several,
+            OptionalStrings,
             option(
                 "PATTERN",
                 "Only allow the agent to materialize assets that match this pattern. Can be repeated.",
@@ -259,7 +259,7 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
             bool, flag("--read-only", "Do not allow the agent to materialize any assets.")
         ] = False,
         purpose: Annotated[
-            Several, option("NAME", "Only allow the agent to work for this purpose. Can be repeated.")
+            OptionalStrings, option("NAME", "Only allow the agent to work for this purpose. Can be repeated.")
         ] = None,
         days: Annotated[
             int, number(0, 3_650, "Maximum number of days until the agent's new credential expires.")
@@ -268,12 +268,12 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
         rows_per_answer: RowsOption = 0,
         wait: WaitOption = 10,
     ) -> None:
-        from comity.node.signing.agents import Narrowing
+        from comity.node.signing.agents import DelegationLimits
 
-        narrowing = Narrowing(
+        narrowing = DelegationLimits(
             read or (), asset or (), read_only, purpose or (), days, requests_per_day, rows_per_answer
         )
-        if verb == "narrow" and narrowing == Narrowing():
+        if verb == "narrow" and narrowing == DelegationLimits():
             raise ConfigError(
                 "Specify at least one restriction: --read, --asset, --read-only, --purpose, --days,"
                 " --requests-per-day, or --max-rows."
@@ -304,7 +304,13 @@ _add_reissuing_command(
 
 
 def _reissue(
-    at: SigningOptions, name: str, key: Path | None, narrowing: Narrowing, wait: int, *, is_suspended: bool
+    at: SigningOptions,
+    name: str,
+    key: Path | None,
+    narrowing: DelegationLimits,
+    wait: int,
+    *,
+    is_suspended: bool,
 ) -> None:
     owner, rows = _owner(at, key), _credentials(at, name)
     states = ("suspended",) if is_suspended else ("in force", "not yet")

@@ -27,12 +27,12 @@ from comity.node.cli.terminal.output import Console, show, warn
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import CredentialEntry, RevocationEntry, RevokedRecord
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
     from comity.protocol.bodies.governance import Credential
     from comity.protocol.serialization.envelope import SignedRecord
 
 
-class Action(StrEnum):
+class CredentialAction(StrEnum):
     """An action that a credential allows."""
 
     MATERIALIZE = "materialize"
@@ -65,7 +65,7 @@ HolderKeyOption = Annotated[
 ]
 
 
-LifeOption = Annotated[
+LifetimeOption = Annotated[
     int | None,
     number(
         1,
@@ -87,7 +87,7 @@ PublicOption = Annotated[
     Path | None, option("FILE", "The holder's public key file, created by `comity key new`.")
 ]
 ActionsOption = Annotated[
-    list[Action] | None,
+    list[CredentialAction] | None,
     typer.Option(help="An action that the credential allows. Defaults to materialize. Can be repeated."),
 ]
 AssetsOption = Annotated[
@@ -210,7 +210,7 @@ def issue(
     rows_per_answer: RowsOption = 0,
     purpose: PurposesOption = None,
     realm: RealmsOption = None,
-    days: LifeOption = None,
+    days: LifetimeOption = None,
     delegations: DelegationsOption = 0,
     previous: PreviousOption = "",
     under: UnderOption = "",
@@ -241,7 +241,7 @@ def issue(
         classes=tuple(authority_class),
         public=public,
         node_key=node_key,
-        actions=tuple(choice.value for choice in action or (Action.MATERIALIZE,)),
+        actions=tuple(choice.value for choice in action or (CredentialAction.MATERIALIZE,)),
         assets=tuple(asset or ()),
         purposes=tuple(purpose or ()),
         realms=tuple(realm or ("production",)),
@@ -262,7 +262,7 @@ def issue(
     show(value, at.as_json, lambda console: _say_issued(console, record, body, value))
 
 
-def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[str]:
+def credential_warnings(hand: SigningContext, body: Credential, *, named: bool) -> list[str]:
     """Return warnings about parts of a credential that have no effect, or perhaps not the intended one.
 
     Args:
@@ -454,7 +454,7 @@ def _say_others(console: Console, others: tuple[str, ...], *, is_automation: boo
 
 
 def _counterparts(
-    hand: Hand, named: str, reason: str, at: SigningOptions, *, signs: bool
+    hand: SigningContext, named: str, reason: str, at: SigningOptions, *, signs: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
     """List the renewals of a credential, and the records for the same holder and key in other coalitions.
 

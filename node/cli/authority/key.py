@@ -25,7 +25,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.maintenance.key_renewal import KeyRenewal
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
 app = new_app("key", "Create keys for people and agents, and replace lost or stolen keys.")
 NODE: Final = "node"
@@ -39,7 +39,7 @@ NewOption = Annotated[
         "--new",
     ),
 ]
-WhoseArgument = Annotated[
+KeyHolderArgument = Annotated[
     str,
     argument(
         "SUBJECT",
@@ -185,7 +185,9 @@ def renew_keys(
     "comity key lost officer/7f3a --new officer.pub.json",
     "comity key lost node --organization-key FILE",
 )
-def lost(at: SigningOptions, whose: WhoseArgument, new: NewOption = None, days: NodeDaysOption = 365) -> None:
+def lost(
+    at: SigningOptions, whose: KeyHolderArgument, new: NewOption = None, days: NodeDaysOption = 365
+) -> None:
     """Replace a key that was lost but not compromised.
 
     The old key's credentials or certificates are revoked, and a new key is granted the same authority.
@@ -206,7 +208,7 @@ def lost(at: SigningOptions, whose: WhoseArgument, new: NewOption = None, days: 
 )
 def stolen(
     at: SigningOptions,
-    whose: WhoseArgument,
+    whose: KeyHolderArgument,
     new: NewOption = None,
     since: Annotated[
         str,
@@ -310,7 +312,7 @@ def renewed_value(renewed: KeyRenewal) -> dict[str, Any]:
     }
 
 
-def say_renewed(out: Console, hand: Hand, renewed: KeyRenewal) -> None:
+def say_renewed(out: Console, hand: SigningContext, renewed: KeyRenewal) -> None:
     for record in renewed.again:
         what = record.header.kind.replace("_", " ")
         out.print(f"  Re-signed {what} {record.header.name} {short(record.id.hex())}")

@@ -47,7 +47,9 @@ def seal(
     hand = hand_of(home, None)
     hand.require_made()
     with work("sealing", as_json=as_json) as shown:
-        sealer = sealing_in_place.Sealer(hand.reader(), hand.config().member, sealing_secret(hand.home))
+        sealer = sealing_in_place.InPlaceSealer(
+            hand.reader(), hand.config().member, sealing_secret(hand.home)
+        )
         done = sealer.seal(place, shown.told)
     line = f"Sealed {counted(done.changed, 'file')} ({done.already} already sealed)."
     if not (done.changed or done.already or done.problems):

@@ -13,7 +13,7 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
 app = new_app()
 
@@ -103,7 +103,7 @@ def take(
     show_lines({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, line)
 
 
-def _coalition_ids_for_key(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
+def _coalition_ids_for_key(hand: SigningContext, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
     """The ids of the coalition that a key is for, and of its predecessors. By default it is the one with partners.
 
     It is empty if the home has no coalition, or if the key of an earlier release serves all.
@@ -131,7 +131,7 @@ def _coalition_ids_for_key(hand: Hand, named: str, purpose: str, *, is_new: bool
     return ids
 
 
-def _store_shared_key(hand: Hand, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
+def _store_shared_key(hand: SigningContext, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
     """Keep a key for the first of some coalitions, unless it serves there already. Returns warnings."""
     from comity.node.node_dir.data_keys import shared_key, shared_place
     from comity.node.node_dir.private_files import write_file

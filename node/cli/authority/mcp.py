@@ -41,7 +41,7 @@ def mcp(
             "This command requires the `mcp` extra. Install it from the same source as Comity:",
             command="pip install '/path/to/comity[mcp]'",
         )
-    from comity.node.cli.authority.mcp_server import Caller, serve
+    from comity.node.cli.authority.mcp_server import ToolCaller, serve
     from comity.node.client.agent_client import AgentClient
     from comity.node.node_dir.keystore import author_from_key
     from comity.node.node_dir.node_directory import find_home
@@ -68,4 +68,4 @@ def mcp(
             )
         return AgentClient(NodeClient.of_home(home.path))
 
-    serve(Caller(author, client))
+    serve(ToolCaller(author, client))

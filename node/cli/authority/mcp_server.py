@@ -21,14 +21,14 @@ from mcp.server.context import ServerRequestContext
 from mcp.server.stdio import stdio_server
 
 from comity import __version__
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.node.cli.terminal.errors import described
-from comity.node.client.agent_client import AgentClient, Cancel
-from comity.node.client.agent_schemas import JOB, TOOLS, AgentCredential, AgentForm, ToolAnswer
-from comity.node.client.problems import Refused
+from comity.node.client.agent_client import AgentClient, CancellationToken
+from comity.node.client.agent_schemas import JOB, TOOLS, AgentCredential, ToolCallRequest, ToolResponse
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.published_names import publish_references, publish_schemas
 from comity.node.messages.escaping import json_line
-from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
+from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import AssetName
 
@@ -43,20 +43,24 @@ _WRITING: Final = frozenset({"make", "wait"})
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class ToolCaller:
     """An agent's key, and the way to its node."""
 
-    author: Author
+    author: SigningIdentity
     client: Callable[[], AgentClient]
 
-    def call(self, tool: str, arguments: dict[str, Any], cancel: Cancel | None = None) -> dict[str, Any]:
+    def call(
+        self, tool: str, arguments: dict[str, Any], cancel: CancellationToken | None = None
+    ) -> dict[str, Any]:
         """Call a tool. Every error is an answer."""
         try:
-            client, form = self.client(), AgentForm(tool, arguments, secrets.token_hex(16))
+            client, form = self.client(), ToolCallRequest(tool, arguments, secrets.token_hex(16))
             try:
                 run = form.run()
             except (ValueError, OverflowError, RecursionError) as exc:
-                raise Refused("arguments_wrong", f"The arguments are not valid UTF-8 JSON: {exc}") from exc
+                raise RequestRefusedError(
+                    "arguments_wrong", f"The arguments are not valid UTF-8 JSON: {exc}"
+                ) from exc
             known = client.agent_credentials(self.author.signer.public.value.hex())
             tickets = b"".join(
                 self._ticket(row, run) for row in _credentials_for_call(known, arguments.get("purpose"))
@@ -64,7 +68,7 @@ class Caller:
             return client.call_tool(replace(form, tickets=base64.b64encode(tickets).decode()), cancel)
         except ComityError as exc:
             code, message, hint = described(exc)
-            kind = TOOLS[tool][1] if tool in TOOLS else ToolAnswer
+            kind = TOOLS[tool][1] if tool in TOOLS else ToolResponse
             answer: dict[str, Any] = msgspec.to_builtins(
                 kind(outcome="error", code=code, message=message, hint=hint)
             )
@@ -79,7 +83,7 @@ class Caller:
         )
         domains = {AssetName.of_id(pattern).member for pattern in credential["assets"]}
         return launch_ticket(
-            holder, TicketWords(run, JOB, tuple(credential["assets"]), domains=domains)
+            holder, TicketOptions(run, JOB, tuple(credential["assets"]), domains=domains)
         ).encoded()
 
 
@@ -89,7 +93,7 @@ def _credentials_for_call(known: Sequence[AgentCredential], purpose: object) -> 
     If none is in force, it is the newest of all: the node says why it does not count, and keeps the call.
     """
     if not known:
-        raise Refused(
+        raise RequestRefusedError(
             "credential_missing",
             "The node has no agent credential for this key.",
             hint=(
@@ -123,7 +127,7 @@ def _tool(name: str) -> types.Tool:
     )
 
 
-def serve(caller: Caller) -> None:
+def serve(caller: ToolCaller) -> None:
     """Serve on the standard input and output, until the input ends. That cancels the calls under way."""
 
     async def list_tools(_context: ServerRequestContext[Any], _params: object) -> types.ListToolsResult:
@@ -145,7 +149,7 @@ def serve(caller: Caller) -> None:
                 f"Unknown tool {params.name!r:.40}. Available tools: {', '.join(TOOLS)}.",
             )
         answer: dict[str, Any] = {}
-        cancel = Cancel()
+        cancel = CancellationToken()
         async with anyio.create_task_group() as group:
             group.start_soon(show_progress)
             try:

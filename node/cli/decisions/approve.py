@@ -25,9 +25,9 @@ from comity.node.cli.terminal.output import Console, show_lines
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.attestation.authority.authoring import Author
+    from comity.attestation.authority.authoring import SigningIdentity
     from comity.node.client.responses import IntentDetails
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app()
@@ -121,7 +121,7 @@ def approve(
     _say_signed(hand, done, out, declined=decline is not None, as_json=at.as_json)
 
 
-def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecord:
+def _credential_for(hand: SigningContext, named: str, intent: SignedRecord) -> SignedRecord:
     """Return the named credential, or that of the same person in the coalition of the intent."""
     from comity.node.signing.counterparts import credentials_for_run
 
@@ -138,7 +138,9 @@ def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecor
     return credentials[0]
 
 
-def _signed_answer(holder: Author, intent: SignedRecord, hours: int, decline: str | None) -> SignedRecord:
+def _signed_answer(
+    holder: SigningIdentity, intent: SignedRecord, hours: int, decline: str | None
+) -> SignedRecord:
     """Return the approval, or, if there is a reason, the record that declines it."""
     from comity.node.signing.approvals_and_tickets import approval, declining
 
@@ -150,7 +152,7 @@ def _signed_answer(holder: Author, intent: SignedRecord, hours: int, decline: st
         raise ConfigError(str(exc)) from exc
 
 
-def _say_signed(hand: Hand, done: Any, out: Path | None, *, declined: bool, as_json: bool) -> None:
+def _say_signed(hand: SigningContext, done: Any, out: Path | None, *, declined: bool, as_json: bool) -> None:
     """Print what was signed and which members were told. The status is 1 if the record has no effect."""
     what, record = "declined" if declined else "approval", done["record"]
     problem_of = _decline_problem if declined else _approval_problem
@@ -180,7 +182,7 @@ def _require_declinable(shown: IntentDetails, key: str, credential: str, reason:
         )
 
 
-def _approval_problem(hand: Hand, intent_id: str, approval: str) -> str:
+def _approval_problem(hand: SigningContext, intent_id: str, approval: str) -> str:
     """Return why a new approval does not help, as the local node sees it; empty if it counts."""
     shown = hand.reader().intent(intent_id)
     # The run may have asked anew while the person was reading.
@@ -191,7 +193,7 @@ def _approval_problem(hand: Hand, intent_id: str, approval: str) -> str:
     return next((row["why"] for row in shown["approvals"] if row["approval"] == approval), "")
 
 
-def _decline_problem(hand: Hand, intent_id: str, declined: str) -> str:
+def _decline_problem(hand: SigningContext, intent_id: str, declined: str) -> str:
     """Return why the requester is not told that somebody declined; empty if the requester is told."""
     shown = hand.reader().intent(intent_id)
     if any(declined in row["records"] for row in shown["declined"]):
@@ -200,7 +202,7 @@ def _decline_problem(hand: Hand, intent_id: str, declined: str) -> str:
 
 
 def _withdraw_answers(
-    hand: Hand, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
+    hand: SigningContext, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
 ) -> None:
     """Withdraw this key's answers to an intent: each approval that counts, and each record that declines it."""
     from comity.node.signing.approvals_and_tickets import withdrawal

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import JsonOption, argument
 from comity.node.cli.terminal.output import Console, show
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 
 if TYPE_CHECKING:
-    from comity.node.messages.catalog import CausePage
+    from comity.node.messages.catalog import CatalogEntry
 
 app = new_app()
 
@@ -41,7 +41,7 @@ def cause(
     listed = pages().get(code, ())
     if not listed:
         close = " or ".join(near(code))
-        raise Refused(
+        raise RequestRefusedError(
             "not_found",
             f"{code!r:.80} is not a built-in Comity code.",
             404,
@@ -57,7 +57,7 @@ def cause(
     show(value, as_json, say)
 
 
-def plain_page(page: CausePage) -> dict[str, Any]:
+def plain_page(page: CatalogEntry) -> dict[str, Any]:
     """The texts of a code, for `--json`."""
     return {
         "family": page.family,
@@ -80,7 +80,7 @@ def _say_codes(out: Console) -> None:
         out.print(f"  {', '.join(codes)}")
 
 
-def _say_page(out: Console, page: CausePage) -> None:
+def _say_page(out: Console, page: CatalogEntry) -> None:
     from comity.node.messages.catalog import FAMILIES
     from comity.node.messages.reason_text import example_of
 

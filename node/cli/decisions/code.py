@@ -28,7 +28,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.signing.code_reviews import AssetSource, CodeSelection, StatementOptions
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
 app = new_app("code", "Sign code reviews and authorship statements, and show who has signed them.")
 
@@ -159,7 +159,7 @@ def author(
 
 
 def _sign(
-    at: CommonOptions, hand: Hand, chosen: CodeSelection, signing: StatementOptions, *, yes: bool
+    at: CommonOptions, hand: SigningContext, chosen: CodeSelection, signing: StatementOptions, *, yes: bool
 ) -> None:
     from comity.node.signing.code_reviews import plan_of, sign
 

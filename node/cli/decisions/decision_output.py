@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from comity.node.client.explanation_responses import WrittenVersion
-    from comity.node.client.responses import CastVote, DecisionDetails, Term
-    from comity.node.client.step_schemas import TermForm
+    from comity.node.client.responses import CastVote, DecisionDetails, ReasonEntry
+    from comity.node.client.step_schemas import CodedReason
     from comity.node.messages.catalog import Family
 
 
@@ -59,7 +59,7 @@ def say_decided(
         slot = slot_of(output["asset"], output["partition"])
         beyond = "withheld" if output["asset"] in had_all and not has_failed else "not allowed"
         out.print(f"    {output['mode']} {slot}: {columns_of(output, asked, beyond)}")
-    causes: dict[str, tuple[str, Term, set[str]]] = {}
+    causes: dict[str, tuple[str, ReasonEntry, set[str]]] = {}
     judged = [(group, vote["member"]) for vote in decided["votes"] for group in vote["classes"]]
     # The causes of a refusal come before those of a mere restriction.
     for group, member in sorted(judged, key=lambda pair: MODES.index(pair[0]["mode"])):
@@ -82,8 +82,8 @@ def say_decided(
         say_term(out, "obligation:", obligation, "", ("obligation",), asked, is_advised=not has_failed)
 
 
-def _obligations(decided: DecisionDetails) -> list[Term]:
-    unique: dict[str, Term] = {}
+def _obligations(decided: DecisionDetails) -> list[ReasonEntry]:
+    unique: dict[str, ReasonEntry] = {}
     for output in decided["outputs"]:
         for term in output["obligations"]:
             unique.setdefault(repr((term["code"], sorted(term["parameters"].items()))), term)
@@ -94,10 +94,12 @@ def _lowest_mode(vote: CastVote) -> str:
     return min((str(group["mode"]) for group in vote["classes"]), key=MODES.index)
 
 
-def _term_form(term: Any) -> TermForm:
-    from comity.node.client.step_schemas import TermForm
+def _term_form(term: Any) -> CodedReason:
+    from comity.node.client.step_schemas import CodedReason
 
-    return TermForm(term["code"], term.get("parameters", {}), term.get("rule", ""), term.get("message", ""))
+    return CodedReason(
+        term["code"], term.get("parameters", {}), term.get("rule", ""), term.get("message", "")
+    )
 
 
 def _term_line(begins: str, term: Any, whose: str) -> str:

@@ -10,14 +10,14 @@ from comity.node.cli.terminal.output import Console
 
 if TYPE_CHECKING:
     from comity.node.client.explanation_responses import (
-        DecisionWorkings,
-        JudgedClass,
-        JudgedOutcome,
-        JudgedWeight,
-        ReasonedTerm,
-        WorkingAdverse,
-        WorkingAuthority,
-        WorkingEvidence,
+        DecisionTraces,
+        EvaluatedAsset,
+        EvaluatedOutcome,
+        EvaluatedWeight,
+        EvaluationFinding,
+        TraceAdverseRecords,
+        TraceAuthority,
+        TraceEvidence,
     )
 
 TIER_MAX: Final = 3
@@ -41,7 +41,7 @@ _SUPPORTS: Final = {
 """The reasons for a part of the weight, by code."""
 
 
-def say_traces(out: Console, decision: DecisionWorkings) -> None:
+def say_traces(out: Console, decision: DecisionTraces) -> None:
     """Print the evaluation traces of a round of votes."""
     for vote in decision["votes_missing"]:
         out.print(f"The decision references vote {short(vote)}, which is not stored on this node.")
@@ -97,12 +97,12 @@ def _why_uncounted(code: str) -> str:
     return NOT_COUNTED.get(code) or cause_sentence(code, {}) or code
 
 
-def _say_problem(out: Console, problem: ReasonedTerm | None) -> None:
+def _say_problem(out: Console, problem: EvaluationFinding | None) -> None:
     if problem is not None:
         out.print(f"  As a result, the output {_MODES[problem['mode']]}: {term(problem)}.")
 
 
-def _say_authority(out: Console, authority: WorkingAuthority) -> None:
+def _say_authority(out: Console, authority: TraceAuthority) -> None:
     for level, link in enumerate(authority["credentials"]):
         role = "made the request using" if level == 0 else "delegated that authority using"
         until = f"credential {short(link['credential'])}, valid until {when(link['not_after'])}"
@@ -120,7 +120,7 @@ def _say_authority(out: Console, authority: WorkingAuthority) -> None:
     _say_problem(out, authority["problem"])
 
 
-def _say_evidence(out: Console, evidence: WorkingEvidence) -> None:
+def _say_evidence(out: Console, evidence: TraceEvidence) -> None:
     for attestation in evidence["attestations"]:
         out.print(
             f"  {attestation['member']} measured the process: Python {attestation['python']},"
@@ -147,7 +147,7 @@ def say_checks(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
         out.print(f"  {arrow} {line['check'].replace('_', ' ')}: {line['text']}{limit}")
 
 
-def _say_adverse(out: Console, adverse: WorkingAdverse) -> None:
+def _say_adverse(out: Console, adverse: TraceAdverseRecords) -> None:
     for record in adverse["records"]:
         what = f"{record['kind']} {record['outcome']}".rstrip().replace("_", " ")
         about = ", ".join(short(subject) for subject in record["about"])
@@ -162,12 +162,12 @@ def _say_adverse(out: Console, adverse: WorkingAdverse) -> None:
         out.print("  No adverse records (such as revocations) affect the intent.")
 
 
-def _say_code(out: Console, group: JudgedClass) -> None:
+def _say_code(out: Console, group: EvaluatedAsset) -> None:
     for statement in group.get("statements", ()):
         out.print(f"    The code was {statement_text(statement)} ({short(statement['record'])}).")
 
 
-def _say_class(out: Console, group: JudgedClass) -> None:
+def _say_class(out: Console, group: EvaluatedAsset) -> None:
     items = "" if group["items"] == 1 else f" ({group['items']} partitions)"
     out.print(f"  {group['asset']}{items} {_outcome(group['outcome'])}.")
     if "without_adverse" in group:
@@ -215,7 +215,7 @@ def _say_class(out: Console, group: JudgedClass) -> None:
     )
 
 
-def _say_weight(out: Console, weight: JudgedWeight, least: int) -> None:
+def _say_weight(out: Console, weight: EvaluatedWeight, least: int) -> None:
     """Print the weight as a number from 0 to 1, and its parts."""
     parts = [
         f"{part['ppm'] / 1e6:g} because {_SUPPORTS.get(part['code'], part['code']).format(part['source'])}"
@@ -225,7 +225,7 @@ def _say_weight(out: Console, weight: JudgedWeight, least: int) -> None:
     out.print(f"    The weight is {weight['ppm'] / 1e6:g} (minimum required: {least / 1e6:g}){listed}.")
 
 
-def _outcome(outcome: JudgedOutcome) -> str:
+def _outcome(outcome: EvaluatedOutcome) -> str:
     """Return what may be done, with the columns that are left if the mode restricts."""
     columns = f" (allowed columns: {', '.join(outcome['columns'])})" if outcome["columns"] else ""
     return _MODES[outcome["mode"]] + (columns if outcome["mode"] == "restrict" else "")

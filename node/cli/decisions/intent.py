@@ -37,7 +37,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
     from comity.node.signing.step_options import StepOptions
 
 
@@ -189,7 +189,9 @@ def explain(
         raise typer.Exit(NEGATIVE)
 
 
-def _typo_warnings(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, near_only: bool) -> list[str]:
+def _typo_warnings(
+    hand: SigningContext, words: StepOptions, drafts: Iterable[Path], *, near_only: bool
+) -> list[str]:
     """Warn about each asset that no policy covers, and name the nearest asset that a policy covers.
 
     Such an input is left out of the judgement. Such an output may be governed by its inputs alone.
@@ -271,10 +273,10 @@ def withdraw(at: CommonOptions, intent: IntentArgument) -> None:
     Approvals that were already given no longer have any effect. If a run is paused waiting for the intent,
     that run is canceled. A later run submits a new request.
     """
-    from comity.node.client import WithdrawalForm
+    from comity.node.client import WithdrawalRequest
 
     hand = at.hand()
-    answer = hand.operator().withdraw_intent(WithdrawalForm(hand.id_of(intent, "intent")))
+    answer = hand.operator().withdraw_intent(WithdrawalRequest(hand.id_of(intent, "intent")))
     show_lines(
         asdict(answer),
         at.as_json,

@@ -12,15 +12,15 @@ from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.name_escaping import column_as_written
 
 if TYPE_CHECKING:
-    from comity.node.client import ExplainAnswer, PermittedOutput
+    from comity.node.client import ExplainResponse, PermittedOutput
     from comity.node.client.responses import (
+        AssetVote,
         IntentDetails,
         IntentSummary,
+        OwnIntentFields,
         PermittedPart,
-        PursuedIntent,
         RequestedAsset,
         VoteCause,
-        VoteOnClass,
         WaitingIntent,
     )
 
@@ -90,7 +90,7 @@ def standing_in_list(row: IntentSummary) -> str:
     return f"{row['standing']}, voted {vote}" if row["standing"] == "seen" and vote else str(row["standing"])
 
 
-def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool = False) -> None:
+def say_explained(out: Console, answer: ExplainResponse, *, store_supposed: bool = False) -> None:
     """Print the result of a dry run. With `store_supposed`, it had to assume what the outputs' store can do."""
     from comity.node.client.json_values import plain_way
     from comity.node.messages.reason_text import spelled
@@ -145,7 +145,7 @@ def _say_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str) 
             out.print(f"{indent}  obligation: {with_counting(obligation)}")
 
 
-def say_ways(out: Console, intent: PursuedIntent) -> None:
+def say_ways(out: Console, intent: OwnIntentFields) -> None:
     """Print the way in which the work is done, the reason for it, and what was expected of each way."""
     ways = intent.get("ways")
     if not ways:
@@ -237,12 +237,12 @@ def _say_code(out: Console, body: Any) -> None:
 
 def _say_agent_sql(out: Console, intent: IntentDetails) -> None:
     """Print the SQL of an agent, if it has the digest of the intent's code."""
-    from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, Statement, source_of
+    from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, SqlStatement, source_of
 
     if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
         return
     sql, digest = intent.get("statement"), intent["body"]["code"]["digest"]
-    if sql is None or Statement(bytes.fromhex(sql["salt"]), sql["text"]).digest().hex() != digest:
+    if sql is None or SqlStatement(bytes.fromhex(sql["salt"]), sql["text"]).digest().hex() != digest:
         out.print("  the code is SQL, but the requester's node did not provide it")
     else:
         out.print(
@@ -304,7 +304,7 @@ def _say_input(out: Console, indent: str, actuation: str, inputs: Any) -> None:
     )
 
 
-def is_decisive(judged: VoteOnClass, cause: VoteCause) -> bool:
+def is_decisive(judged: AssetVote, cause: VoteCause) -> bool:
     """Return whether a cause explains the outcome of a vote, rather than adding a restriction to it.
 
     A rule that restricts is not the reason for a refusal: without the refusal, it would still restrict. But if no
@@ -316,7 +316,7 @@ def is_decisive(judged: VoteOnClass, cause: VoteCause) -> bool:
     return judged["mode"] not in ("refuse", "defer") or cause.get("mode") != "restrict"
 
 
-def because(judged: VoteOnClass, cause: VoteCause) -> str:
+def because(judged: AssetVote, cause: VoteCause) -> str:
     """Return the label that introduces a cause of a vote."""
     return "because" if is_decisive(judged, cause) else "also restricted:"
 

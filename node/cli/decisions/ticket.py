@@ -21,7 +21,7 @@ from comity.node.cli.terminal.output import show_lines, warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app()
@@ -95,14 +95,14 @@ def ticket(
     With --out, the ticket is written to a file, which your pipeline can present to the node when it requests
     permits for the run's steps. If you also pass the credential as a file, the command does not need a node.
     """
-    from comity.node.signing.approvals_and_tickets import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.approvals_and_tickets import TicketOptions, beyond_credential, launch_ticket
     from comity.node.signing.context import credential_body
     from comity.node.signing.counterparts import credentials_for_run, holder_under
 
     hand = at.hand(passphrase_file)
     held, *others = credentials_for_run(hand, credential)
     holder = hand.holder(key, held)
-    words = TicketWords(
+    words = TicketOptions(
         run=run,
         job=job,
         assets=tuple(asset),
@@ -131,7 +131,9 @@ def ticket(
     show_lines(value, at.as_json, f"Signed ticket {record.id.hex()} for {which}, {where}")
 
 
-def _deliver_tickets(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:
+def _deliver_tickets(
+    hand: SigningContext, tickets: list[SignedRecord], out: Path | None, *, force: bool
+) -> None:
     """Give the tickets of a run, one for each coalition, to the node or to a file."""
     from comity.node.node_dir.private_files import write_file
 
@@ -142,7 +144,7 @@ def _deliver_tickets(hand: Hand, tickets: list[SignedRecord], out: Path | None, 
             hand.deliver(ticket, None)
 
 
-def _is_held(hand: Hand, run: str) -> bool:
+def _is_held(hand: SigningContext, run: str) -> bool:
     """Whether a run waits. A run whose results wait to be copied for partners is over."""
     from comity.node.signing.counterparts import hands_of
 

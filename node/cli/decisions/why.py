@@ -21,7 +21,7 @@ from comity.node.cli.decisions.intent_output import (
     slots_of,
 )
 from comity.node.cli.decisions.why_asset_states import (
-    State,
+    AssetState,
     causes_of,
     causes_of_classes,
     failures_of,
@@ -36,7 +36,7 @@ from comity.node.cli.decisions.why_asset_states import (
 from comity.node.cli.decisions.why_summary import first_line
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.formatting import short, slot_of, statement_text, term, when
-from comity.node.cli.terminal.invocation import Verbatim, running
+from comity.node.cli.terminal.invocation import VerbatimText, running
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.client.problems import NAME_BYTES_MAX, first_of
@@ -49,10 +49,15 @@ from comity.protocol.serialization.name_escaping import AssetName, has_member
 
 if TYPE_CHECKING:
     from comity.node.client.code_schemas import CodeStatement
-    from comity.node.client.explanation_responses import BridgeRefusal, ReasonIntent, Reasons, WrittenVersion
+    from comity.node.client.explanation_responses import (
+        BridgeRefusal,
+        ExplainedIntent,
+        WhyResponse,
+        WrittenVersion,
+    )
     from comity.node.client.responses import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary
-    from comity.node.client.version_responses import WrongVersionDetails
-    from comity.node.messages.catalog import CausePage, Family
+    from comity.node.client.version_responses import InvalidatedVersionDetails
+    from comity.node.messages.catalog import CatalogEntry, Family
 
 app = new_app()
 
@@ -160,7 +165,7 @@ def _about_subject(at: CommonOptions, subject: str, what: str) -> None:
     about_subject(at, subject, what)
 
 
-def _ask(at: CommonOptions, what: str, column: str) -> Reasons:
+def _ask(at: CommonOptions, what: str, column: str) -> WhyResponse:
     reasons = at.hand().reader().why(what, column)
     if column and not reasons["column"]:
         raise ConfigError(
@@ -182,7 +187,7 @@ def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None,
         run_in_each(home, lambda chosen: _about_subject(replace(at, coalition=chosen), subject, what))
         return
     memberships = list(home_coalitions(home).values())
-    answers: dict[str, Reasons] = {}
+    answers: dict[str, WhyResponse] = {}
     silent: list[str] = []
     for belonging in present(memberships):
         coalition = belonging.coalition or belonging.name
@@ -212,12 +217,12 @@ def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None,
     run_in_each(home, say_part)
 
 
-def _knows_nothing(reasons: Reasons) -> bool:
+def _knows_nothing(reasons: WhyResponse) -> bool:
     known = (reasons["intents"], reasons["unasked"], reasons["refused"])
     return reasons["what"] == "asset" and not (any(known) or reasons["actuation"] or reasons["observed"])
 
 
-def _cause_pages(reasons: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
+def _cause_pages(reasons: WhyResponse) -> Iterable[tuple[str, tuple[CatalogEntry, ...]]]:
     """Return the codes in an answer, each with its texts. The codes of a policy's own rules are left out."""
     from comity.node.messages.catalog import pages
 
@@ -237,7 +242,7 @@ def _cause_pages(reasons: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]
 
 
 def _say_why(
-    out: Console, reasons: Reasons, *, full: bool, headline: str = "", printed: list[str] | None = None
+    out: Console, reasons: WhyResponse, *, full: bool, headline: str = "", printed: list[str] | None = None
 ) -> None:
     """Print the answer of one coalition. Its first line is left out if it is the `headline` of all coalitions.
 
@@ -276,7 +281,7 @@ def _say_why(
         out.print(f"{reasons['intents_more']} older intents are not shown.")
 
 
-def _say_refused(out: Console, reasons: Reasons, printed: list[str]) -> None:
+def _say_refused(out: Console, reasons: WhyResponse, printed: list[str]) -> None:
     from comity.node.messages.catalog import page_for
     from comity.protocol.pooling.records import is_answer
 
@@ -288,7 +293,7 @@ def _say_refused(out: Console, reasons: Reasons, printed: list[str]) -> None:
         out.print(f"{_refusal_heading(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
         line = f"  {visible(refusal['message'])}"
         # Each coalition keeps a step's message, so its commands may be about another one than this answer.
-        out.print(line if is_of_copy(refusal) or running().is_local else Verbatim(line))
+        out.print(line if is_of_copy(refusal) or running().is_local else VerbatimText(line))
         if is_of_copy(refusal) and is_answer(reasons["name"]):
             # The message about an answer has its own advice. That of the codes is for assets.
             continue
@@ -320,7 +325,7 @@ def _say_unasked(out: Console, step: WaitingSummary) -> None:
         say_term(out, "because", cause, "", ("node", "cause"), step)
 
 
-def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
+def _say_asset(out: Console, reasons: WhyResponse, *, full: bool) -> None:
     slot = slot_of(reasons["name"], reasons["partition"] or "")
     if reasons["observed"]:
         out.print("  Its steps run without enforcement. To see what the rules would do, run:")
@@ -357,7 +362,7 @@ def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
         out.print("    comity node status")
 
 
-def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
+def _say_column(out: Console, reasons: WhyResponse, request: ExplainedIntent) -> None:
     """Say the classes of a column, and what its first line leaves open. The intent is narrowed to the asset."""
     decided, column = request["decision"], reasons["column"].casefold()
     if decided is None or not decided["outputs"]:
@@ -404,7 +409,7 @@ def _say_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
         )
 
 
-def _why_governed(reasons: Reasons) -> str:
+def _why_governed(reasons: WhyResponse) -> str:
     """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
     for asked in reasons["intents"]:
         if is_offered(asked["intent"], reasons["name"]):
@@ -418,25 +423,28 @@ def _why_governed(reasons: Reasons) -> str:
     return "No policy lists this asset. It is evaluated because a policy covers one of the step's inputs."
 
 
-def _say_wrong(out: Console, reasons: Reasons) -> None:
+def _say_wrong(out: Console, reasons: WhyResponse) -> None:
     """Print the state of a version that was found wrong, the reasons, and what to do."""
     if (wrong := reasons["wrong"]) is None:
         return
     which = f"The most recently written version (generation {wrong['generation']})"
     # In any other state, "This version" would be the newer request, of which the first line speaks.
-    if not reasons.get("realm") or verdict_on_asset(reasons).state in (State.INVALIDATED, State.TAINTED):
+    if not reasons.get("realm") or verdict_on_asset(reasons).state in (
+        AssetState.INVALIDATED,
+        AssetState.TAINTED,
+    ):
         which = "This version" if wrong["actuation"] == reasons["actuation"] else which
     out.print(f"  {which} {FOUND_WRONG[wrong['state']]}: {wrong['message']}")
     _say_why_wrong(out, wrong)
 
 
-def _say_why_wrong(out: Console, wrong: WrongVersionDetails) -> None:
+def _say_why_wrong(out: Console, wrong: InvalidatedVersionDetails) -> None:
     for cause in wrong["causes"]:
         out.print(f"    because {cause['message']} [{cause['code']}]")
     out.print(f"    {wrong['deed']}", *(f"      {line}" for line in wrong["commands"]))
 
 
-def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bool) -> None:
+def _say_request(out: Console, request: ExplainedIntent, reasons: WhyResponse, *, full: bool) -> None:
     """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
     from comity.node.messages.reason_text import STANDINGS
 
@@ -491,7 +499,7 @@ def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full:
     _say_unfinished(out, request, reasons, has_failed=has_failed)
 
 
-def _say_code(out: Console, request: ReasonIntent) -> None:
+def _say_code(out: Console, request: ExplainedIntent) -> None:
     """Print the code of a step, if the step was also asked for with different code."""
     if request["codes"] == 1:
         return
@@ -528,7 +536,7 @@ def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
             out.print(f"    this approval has no effect: {approval['why']}")
 
 
-def permit_use(request: ReasonIntent, now: int) -> str:
+def permit_use(request: ExplainedIntent, now: int) -> str:
     """Say whether a permit was used until `now`, in seconds since 1970: made, begun, over, or still to be used."""
     for kind, done in (("actuation", "written"), ("start", "started")):
         # Outputs that were staged and not promoted do not count as made.
@@ -549,7 +557,7 @@ def permit_use(request: ReasonIntent, now: int) -> str:
     )
 
 
-def _is_unfinished(request: ReasonIntent) -> bool:
+def _is_unfinished(request: ExplainedIntent) -> bool:
     """Whether work on an output began, and no result is recorded."""
     # The last partition of a start has its result last.
     newest_kinds = {(row["asset"], row["last"] or row["partition"]): row["kind"] for row in request["work"]}
@@ -626,7 +634,7 @@ def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
             out.print(f"        comity reference publish --from-intent {asked['intent']}")
 
 
-def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bool) -> None:
+def _say_work(out: Console, request: ExplainedIntent, reasons: WhyResponse, *, full: bool) -> None:
     """Print the work under a permit. Without `full`, print only results that were discarded or have a problem."""
     for row in request["work"]:
         last = f"...{row['last']}" if row["last"] else ""
@@ -663,7 +671,9 @@ def _say_scope(out: Console, written: Iterable[WrittenVersion]) -> None:
         )
 
 
-def _say_unfinished(out: Console, request: ReasonIntent, reasons: Reasons, *, has_failed: bool) -> None:
+def _say_unfinished(
+    out: Console, request: ExplainedIntent, reasons: WhyResponse, *, has_failed: bool
+) -> None:
     """Say if a permit has no recorded start, or a start has no recorded result."""
     if _is_unfinished(request) and not cannot_begin(request["intent"]):
         out.print(

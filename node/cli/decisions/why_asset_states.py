@@ -25,13 +25,13 @@ from comity.protocol.serialization.name_escaping import column_as_written
 if TYPE_CHECKING:
     from comity.node.client.explanation_responses import (
         BridgeRefusal,
-        ReasonIntent,
-        Reasons,
+        ExplainedIntent,
+        WhyResponse,
         WorkRecord,
         WrittenVersion,
     )
-    from comity.node.client.responses import IntentDetails, PermittedPart, Term, VoteCause
-    from comity.node.client.step_schemas import ModeForm
+    from comity.node.client.responses import IntentDetails, PermittedPart, ReasonEntry, VoteCause
+    from comity.node.client.step_schemas import OutcomeName
 
 DROPPED: Final = "dropped"
 OUTDATED: Final = "A stricter policy is now active, so rematerialize the asset."
@@ -41,7 +41,7 @@ _FOLLOWED: Final = re.compile(r" \([^()]*\)\Z")
 """The end of a cause's sentence that names classes and their origin. The lines below the first have it."""
 
 
-class State(IntEnum):
+class AssetState(IntEnum):
     """The state of an asset, from the worst on."""
 
     REFUSED = auto()
@@ -71,12 +71,19 @@ class State(IntEnum):
 
 _UNDECIDED: Final = {
     state.name.lower(): state
-    for state in (State.DEFERRED, State.HELD, State.ASKING, State.SEEN, State.EXPIRED, State.WITHDRAWN)
+    for state in (
+        AssetState.DEFERRED,
+        AssetState.HELD,
+        AssetState.ASKING,
+        AssetState.SEEN,
+        AssetState.EXPIRED,
+        AssetState.WITHDRAWN,
+    )
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Effect:
+class PermitEffect:
     """One thing that a permit does to a table. Without a column, `fate` is the end of a sentence about the table."""
 
     fate: str
@@ -85,7 +92,7 @@ class Effect:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class AssetSummary:
     """The state of one asset in one coalition.
 
     Attributes:
@@ -105,12 +112,12 @@ class Verdict:
 
     asset: str
     label: str
-    state: State
+    state: AssetState
     at: int = 0
     run: str = ""
     step: str = ""
     reasons: tuple[str, ...] = ()
-    effects: tuple[Effect, ...] = ()
+    effects: tuple[PermitEffect, ...] = ()
     declared: tuple[str, ...] = ()
     is_listed: bool = False
     columns: tuple[str, ...] = ()
@@ -123,7 +130,7 @@ class Verdict:
     unnamed: int | None = None
 
 
-def joined(verdicts: Iterable[Verdict]) -> Verdict:
+def joined(verdicts: Iterable[AssetSummary]) -> AssetSummary:
     """Join the verdicts of coalitions on the newest request. The worst state counts, and every restriction."""
     parts = list(verdicts)
     newest = max(parts, key=lambda verdict: (verdict.at, verdict.generation, -verdict.state))
@@ -143,31 +150,33 @@ def joined(verdicts: Iterable[Verdict]) -> Verdict:
     )
 
 
-def verdicts_of(explanation: Reasons) -> Iterator[Verdict]:
+def verdicts_of(explanation: WhyResponse) -> Iterator[AssetSummary]:
     """Yield the state of each asset of a run or an intent. If a step has asked again, its newest request counts."""
-    newest: dict[tuple[str, str], Verdict] = {}
+    newest: dict[tuple[str, str], AssetSummary] = {}
     for request in sorted(explanation["intents"], key=_recency):
         for asset in dict.fromkeys(row["asset"] for row in request["intent"]["assets"]):
             verdict = _verdict(explanation, narrowed_to(request, asset), asset)
             before = newest.get((asset, verdict.step), verdict)
             # A second intent also names the outputs that were staged under the first.
-            is_done = (before.state, before.generation) == (State.WRITTEN, verdict.generation)
+            is_done = (before.state, before.generation) == (AssetState.WRITTEN, verdict.generation)
             newest[asset, verdict.step] = before if is_done else verdict
     yield from newest.values()
     for step in explanation["unasked"]:
         reasons = _reasons(step["causes"])
         for asset in (row["asset"] for row in step["assets"]):
-            yield Verdict(asset, asset, State.UNASKED, step["at"], step["run"], step["step"], reasons)
+            yield AssetSummary(
+                asset, asset, AssetState.UNASKED, step["at"], step["run"], step["step"], reasons
+            )
 
 
-def verdict_on_asset(reasons: Reasons, *, of_version: bool = False) -> Verdict:
+def verdict_on_asset(reasons: WhyResponse, *, of_version: bool = False) -> AssetSummary:
     """Return the state of the newest request for an asset, or with `of_version` that of its current version."""
     from comity.protocol.pooling.records import is_answer
 
     asset, wrong = reasons["name"], reasons["wrong"]
     label = slot_of(asset, reasons["partition"] or "")
     if reasons["observed"]:
-        return Verdict(asset, label, State.AUDITED, reasons["now"])
+        return AssetSummary(asset, label, AssetState.AUDITED, reasons["now"])
     requests = intents_meant(reasons)
     behind = [row for row in requests if any(v["actuation"] == reasons["actuation"] for v in row["written"])]
     if of_version and behind:
@@ -176,13 +185,17 @@ def verdict_on_asset(reasons: Reasons, *, of_version: bool = False) -> Verdict:
         verdict = _verdict(reasons, requests[0], asset)
     elif reasons["actuation"]:
         # Its intent was pruned, or is not held here.
-        verdict = Verdict(asset, label, State.INVALIDATED if wrong else State.RECORDED)
+        verdict = AssetSummary(asset, label, AssetState.INVALIDATED if wrong else AssetState.RECORDED)
     else:
-        verdict = Verdict(asset, label, State.UNKNOWN if reasons["governed"] else State.UNGOVERNED)
+        verdict = AssetSummary(
+            asset, label, AssetState.UNKNOWN if reasons["governed"] else AssetState.UNGOVERNED
+        )
     failures = [refusal for refusal in reasons["refused"] if not is_of_copy(refusal)]
-    if failures and (failures[0]["run"] != verdict.run or verdict.state > State.WITHDRAWN):
+    if failures and (failures[0]["run"] != verdict.run or verdict.state > AssetState.WITHDRAWN):
         last = failures[0]
-        verdict = Verdict(asset, label, State.STOPPED, last["at"], last["run"], reasons=(_message(last),))
+        verdict = AssetSummary(
+            asset, label, AssetState.STOPPED, last["at"], last["run"], reasons=(_message(last),)
+        )
     notes = [*verdict.notes, *_notes_on_version(reasons, verdict.state)]
     if is_outdated(reasons):
         notes.append(OUTDATED)
@@ -199,14 +212,16 @@ def verdict_on_asset(reasons: Reasons, *, of_version: bool = False) -> Verdict:
     return replace(verdict, notes=tuple(notes))
 
 
-def is_outdated(reasons: Reasons) -> bool:
+def is_outdated(reasons: WhyResponse) -> bool:
     return any(mark["kind"] == "epoch" for mark in reasons["marks"])
 
 
-def _notes_on_version(reasons: Reasons, state: State) -> list[str]:
+def _notes_on_version(reasons: WhyResponse, state: AssetState) -> list[str]:
     """Return what became of the newest version, unless the state of the newest request says that."""
     wrong, is_barred = reasons["wrong"], bool(reasons.get("barred"))
-    is_earlier = bool(reasons["actuation"]) and state < State.TAINTED and state is not State.INVALIDATED
+    is_earlier = (
+        bool(reasons["actuation"]) and state < AssetState.TAINTED and state is not AssetState.INVALIDATED
+    )
     if wrong is None and is_barred:
         return ["Steps are currently blocked from reading the latest version."]
     if not is_earlier:
@@ -221,7 +236,7 @@ def _notes_on_version(reasons: Reasons, state: State) -> list[str]:
     return ["The latest recorded version comes from an earlier request."]
 
 
-def _reads_governed_data(request: ReasonIntent) -> bool:
+def _reads_governed_data(request: ExplainedIntent) -> bool:
     """Return whether an intent reads governed data. Its outputs are then judged although no policy names them."""
     groups = request["intent"]["body"]["classes"]
     return bool(request["intent"]["inputs"]) or any(
@@ -229,7 +244,7 @@ def _reads_governed_data(request: ReasonIntent) -> bool:
     )
 
 
-def intents_meant(reasons: Reasons) -> list[ReasonIntent]:
+def intents_meant(reasons: WhyResponse) -> list[ExplainedIntent]:
     """Return the intents that explain an asset, each narrowed to that asset.
 
     The newest request for a later generation comes first. The intents of the wrong and the current version follow.
@@ -259,19 +274,19 @@ def intents_meant(reasons: Reasons) -> list[ReasonIntent]:
     return [*later[-1:], *{request["intent"]["intent"]: request for request in behind}.values()]
 
 
-def _recency(request: ReasonIntent) -> tuple[int, ...]:
+def _recency(request: ExplainedIntent) -> tuple[int, ...]:
     asked, copies = request["intent"], request.get("column_copies", ())
     return asked["at"], len(copies), not asked["replaced_by"], asked["standing"] == "permitted", asked["open"]
 
 
-def narrowed_to(request: ReasonIntent, asset: str) -> ReasonIntent:
+def narrowed_to(request: ExplainedIntent, asset: str) -> ExplainedIntent:
     """Return an intent as if it had asked for one asset only: its part of the decision, and the work for it."""
     asked, decided = request["intent"], request["decision"]
     places = [i for i, group in enumerate(asked["body"]["classes"]) if group["asset"] == asset]
     if decided is None or not places:
         return request
     outputs = [output for output in decided["outputs"] if output["asset"] == asset]
-    modes: list[ModeForm] = [output["mode"] for output in outputs]
+    modes: list[OutcomeName] = [output["mode"] for output in outputs]
     part = decided.copy()
     is_refused = any(vote["classes"][i]["mode"] == "refuse" for vote in decided["votes"] for i in places)
     is_waiting = decided["kind"] == "permit" and bool(decided["votes"]) and not is_refused
@@ -306,7 +321,7 @@ def is_served(row: WorkRecord) -> bool:
     return [cause["code"] for cause in row["discarded"]] == ["extract_served"]
 
 
-def failures_of(request: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
+def failures_of(request: ExplainedIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
     """Return why the newest work for an intent failed, if that is known."""
     work = request["work"]
     if work and work[-1]["discarded"] and not is_served(work[-1]):
@@ -329,7 +344,7 @@ def _message(refusal: BridgeRefusal) -> str:
     return refusal["message"].partition("\n")[0].removeprefix("Comity: ")
 
 
-def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict:
+def _verdict(explanation: WhyResponse, request: ExplainedIntent, asset: str) -> AssetSummary:
     """Return the state of one asset of an intent that is narrowed to this asset.
 
     Without a written version, an undecided intent keeps its standing. An asset without a permitted output is deferred
@@ -339,7 +354,7 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
     asked, decided = request["intent"], request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
     label = _label(explanation, asked, asset, version)
-    verdict = Verdict(asset, label, State.REFUSED, asked["at"], asked["run"], asked["step"])
+    verdict = AssetSummary(asset, label, AssetState.REFUSED, asked["at"], asked["run"], asked["step"])
     wanted = (
         number for row in asked["assets"] if row["asset"] == asset for number in row.get("generations", ())
     )
@@ -360,12 +375,14 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
         is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
         reviews = (need for group in groups for need in group["needs"] if need["code"] == "code_review")
         reasons = [*dict.fromkeys(f"it needs {_reason(need)}" for need in reviews if is_waiting), *ranked]
-        return replace(verdict, state=State.DEFERRED if is_waiting else State.REFUSED, reasons=tuple(reasons))
+        return replace(
+            verdict, state=AssetState.DEFERRED if is_waiting else AssetState.REFUSED, reasons=tuple(reasons)
+        )
     partition = version["partition"] if version else explanation["partition"]
     output = next((row for row in decided["outputs"] if row["partition"] == partition), decided["outputs"][0])
     effects = tuple(_effects(request, output, version, explanation["column"]))
     if not effects and decided["outcome"] == "restrict":
-        effects = (Effect("with restrictions", "", _reasons(causes_of(request))),)
+        effects = (PermitEffect("with restrictions", "", _reasons(causes_of(request))),)
     verdict = replace(
         verdict,
         effects=effects,
@@ -380,30 +397,30 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
     if version is not None:
         return _written_verdict(verdict, version)
     if any(map(is_served, request["work"])):
-        return replace(verdict, state=State.SERVED)
+        return replace(verdict, state=AssetState.SERVED)
     if failures := failures_of(request, explanation["refused"]):
-        return replace(verdict, state=State.FAILED, reasons=tuple(failures[:1]))
+        return replace(verdict, state=AssetState.FAILED, reasons=tuple(failures[:1]))
     if cannot_begin(asked):
-        return replace(verdict, state=State.BARRED)
+        return replace(verdict, state=AssetState.BARRED)
     if is_offered(asked, asset):
-        return replace(verdict, state=State.OFFERED)
-    unused = State.LAPSED if explanation["now"] >= decided["expires"] else State.PERMITTED
-    return replace(verdict, state=State.BEGUN if request["work"] else unused)
+        return replace(verdict, state=AssetState.OFFERED)
+    unused = AssetState.LAPSED if explanation["now"] >= decided["expires"] else AssetState.PERMITTED
+    return replace(verdict, state=AssetState.BEGUN if request["work"] else unused)
 
 
-def _written_verdict(verdict: Verdict, version: WrittenVersion) -> Verdict:
+def _written_verdict(verdict: AssetSummary, version: WrittenVersion) -> AssetSummary:
     wrong = version["wrong"]
     if wrong is None:
-        return replace(verdict, state=State.WRITTEN)
+        return replace(verdict, state=AssetState.WRITTEN)
     if wrong["state"] == "marked":
         return replace(
-            verdict, state=State.TAINTED, notes=("It is tainted because an input was invalidated.",)
+            verdict, state=AssetState.TAINTED, notes=("It is tainted because an input was invalidated.",)
         )
     notes = (f"Generation {wrong['stands']['generation']} is used instead.",) if wrong["stands"] else ()
-    return replace(verdict, state=State.INVALIDATED, reasons=_reasons(wrong["causes"]), notes=notes)
+    return replace(verdict, state=AssetState.INVALIDATED, reasons=_reasons(wrong["causes"]), notes=notes)
 
 
-def _label(reasons: Reasons, asked: IntentDetails, asset: str, version: WrittenVersion | None) -> str:
+def _label(reasons: WhyResponse, asked: IntentDetails, asset: str, version: WrittenVersion | None) -> str:
     """Name an asset with its partition, and with the environment unless that is the usual one."""
     rows = [row for row in asked["assets"] if row["asset"] == asset]
     count = sum(row["items"] for row in rows)
@@ -416,7 +433,7 @@ def _label(reasons: Reasons, asked: IntentDetails, asset: str, version: WrittenV
     return f"{label} ({', '.join(beside)})" if beside else label
 
 
-def causes_of(request: ReasonIntent) -> list[VoteCause]:
+def causes_of(request: ExplainedIntent) -> list[VoteCause]:
     votes = request["decision"]["votes"] if request["decision"] else []
     return [cause for vote in votes for group in vote["classes"] for cause in group["causes"]]
 
@@ -426,8 +443,8 @@ def _unnamed_fate(count: int) -> str:
 
 
 def _drops(
-    request: ReasonIntent, output: PermittedPart, version: WrittenVersion | None, column: str
-) -> Iterator[Effect]:
+    request: ExplainedIntent, output: PermittedPart, version: WrittenVersion | None, column: str
+) -> Iterator[PermitEffect]:
     """Yield the columns and classes that a permit takes from an output."""
     causes = causes_of(request)
     declared, kept = declared_for(request["intent"], output), frozenset(output["columns"])
@@ -438,7 +455,7 @@ def _drops(
         shown = names_among(lacking, [column]) if "columns_unnamed" in version else lacking
         dropped = [*version["columns_withheld"], *shown]
     if request["classes_withheld"]:
-        yield Effect(DROPPED, column, _reasons(causes_of_classes(causes, request["classes_withheld"])))
+        yield PermitEffect(DROPPED, column, _reasons(causes_of_classes(causes, request["classes_withheld"])))
     # If an output declares no columns, the causes name the classes whose columns are dropped.
     followed = causes if not declared and not output["all_columns"] else []
     classes = sorted({name for cause in followed for name in listed_in(cause, "column_classes") if name})
@@ -446,21 +463,21 @@ def _drops(
     for name in dropped:
         if declared or output.get("is_listed"):
             naming = [row for row in causes if name in listed_in(row, "columns")]
-            yield Effect(DROPPED, name, _reasons(naming or lists))
+            yield PermitEffect(DROPPED, name, _reasons(naming or lists))
         elif not request["classes_withheld"]:
-            yield Effect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
+            yield PermitEffect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
     if version is not None and (unnamed := version.get("columns_unnamed")):
-        yield Effect(_unnamed_fate(unnamed), "", _reasons(lists))
+        yield PermitEffect(_unnamed_fate(unnamed), "", _reasons(lists))
     if not dropped:
         for name in classes:
-            yield Effect(
+            yield PermitEffect(
                 f"without the columns in the class {name}", "", _reasons(causes_of_classes(causes, [name]))
             )
 
 
 def _effects(
-    request: ReasonIntent, output: PermittedPart, version: WrittenVersion | None, column: str
-) -> Iterator[Effect]:
+    request: ExplainedIntent, output: PermittedPart, version: WrittenVersion | None, column: str
+) -> Iterator[PermitEffect]:
     """Yield what a permit does to an output. `column` is the column that was asked about."""
     causes, drops = causes_of(request), list(_drops(request, output, version, column))
     yield from drops
@@ -469,7 +486,7 @@ def _effects(
     has = {name.casefold() for name in stored}
     for obligation in output["obligations"]:
         if obligation["code"] in _ROW_FILTERS:
-            yield Effect("with a row filter", "", _obligation_reasons(request, causes, obligation))
+            yield PermitEffect("with a row filter", "", _obligation_reasons(request, causes, obligation))
         if obligation["code"] not in _REPLACED:
             continue
         names = columns_of(obligation["parameters"], stored or ([column] if column else []))
@@ -479,17 +496,17 @@ def _effects(
                 if stored
                 else f"with the columns in the class {wanted} {_REPLACED[obligation['code']]}"
             )
-            yield Effect(how, "", _obligation_reasons(request, causes, obligation))
+            yield PermitEffect(how, "", _obligation_reasons(request, causes, obligation))
         for name in names:
             reasons = _obligation_reasons(request, causes, obligation, name)
             if not has or name.casefold() in has:
-                yield Effect(_REPLACED[obligation["code"]], name, reasons)
+                yield PermitEffect(_REPLACED[obligation["code"]], name, reasons)
             elif name not in (*dropped, *(copy["source"] for copy in request.get("column_copies", ()))):
-                yield Effect(f"with no column named {named(name)} to mask", "", reasons)
+                yield PermitEffect(f"with no column named {named(name)} to mask", "", reasons)
 
 
 def _obligation_reasons(
-    request: ReasonIntent, causes: Sequence[VoteCause], obligation: Term, column: str = ""
+    request: ExplainedIntent, causes: Sequence[VoteCause], obligation: ReasonEntry, column: str = ""
 ) -> tuple[str, ...]:
     """Return the reasons of the rules that ask for an obligation. A rule names the column, or else a class."""
     asking = [rule for rule in request["rule_obligations"] if rule["code"] == obligation["code"]]
@@ -514,11 +531,11 @@ def listed_in(cause: VoteCause, parameter: str) -> list[str]:
     return [column_as_written(name) for name in str(cause["parameters"].get(parameter, "")).split(",")]
 
 
-def _reasons(causes: Iterable[Term]) -> tuple[str, ...]:
+def _reasons(causes: Iterable[ReasonEntry]) -> tuple[str, ...]:
     return tuple(map(_reason, causes))
 
 
-def _reason(cause: Term) -> str:
+def _reason(cause: ReasonEntry) -> str:
     """Return a cause or a need with its rule, and without its parameters."""
     message = (
         _FOLLOWED.sub("", cause["message"]) if "column_classes" in cause["parameters"] else cause["message"]

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 from comity.node.cli.decisions.why_asset_states import (
     DROPPED,
     OUTDATED,
-    Effect,
-    State,
-    Verdict,
+    AssetState,
+    AssetSummary,
+    PermitEffect,
     is_of_copy,
     is_outdated,
     joined,
@@ -27,7 +27,7 @@ from comity.node.client.problems import first_of
 from comity.node.messages.escaping import named
 
 if TYPE_CHECKING:
-    from comity.node.client.explanation_responses import Reasons
+    from comity.node.client.explanation_responses import WhyResponse
 
 REASONS_MAX: Final = 2
 """The number of reasons in the line. The lines below it have all of them."""
@@ -35,33 +35,33 @@ REASONS_MAX: Final = 2
 _FULL_STOP: Final = re.compile(r"(?<!\.)\.(?=( \[[^]]*\])?\Z)")
 """The end of a reason's sentence, which the id of its rule may follow."""
 _SENTENCES: Final = {
-    State.REFUSED: "{} was refused",
-    State.FAILED: "The step for {} failed after it was permitted",
-    State.STOPPED: "The step for {} was stopped",
-    State.INVALIDATED: "{} was invalidated",
-    State.DEFERRED: "{} is deferred",
-    State.HELD: "{} is undecided because too few members have voted",
-    State.UNASKED: "{} is waiting, and votes cannot be requested yet",
-    State.ASKING: "{} is undecided while votes are being collected",
-    State.SEEN: "{} was requested by a partner, and this node has not received a decision",
-    State.BARRED: "{} was permitted, but the permit is no longer valid. Rerun the step",
-    State.EXPIRED: "The request for {} expired without a decision",
-    State.WITHDRAWN: "The request for {} was withdrawn before it was decided",
-    State.RECORDED: "{} was written, but its request or permit is not stored on this node",
-    State.AUDITED: "{} is in audit mode, so rules are not enforced and writes are not recorded",
-    State.UNGOVERNED: (
+    AssetState.REFUSED: "{} was refused",
+    AssetState.FAILED: "The step for {} failed after it was permitted",
+    AssetState.STOPPED: "The step for {} was stopped",
+    AssetState.INVALIDATED: "{} was invalidated",
+    AssetState.DEFERRED: "{} is deferred",
+    AssetState.HELD: "{} is undecided because too few members have voted",
+    AssetState.UNASKED: "{} is waiting, and votes cannot be requested yet",
+    AssetState.ASKING: "{} is undecided while votes are being collected",
+    AssetState.SEEN: "{} was requested by a partner, and this node has not received a decision",
+    AssetState.BARRED: "{} was permitted, but the permit is no longer valid. Rerun the step",
+    AssetState.EXPIRED: "The request for {} expired without a decision",
+    AssetState.WITHDRAWN: "The request for {} was withdrawn before it was decided",
+    AssetState.RECORDED: "{} was written, but its request or permit is not stored on this node",
+    AssetState.AUDITED: "{} is in audit mode, so rules are not enforced and writes are not recorded",
+    AssetState.UNGOVERNED: (
         "{} is not governed. No policy covers it, so Comity does not evaluate or record its writes"
     ),
-    State.UNKNOWN: "{} is governed, but this node has no record of any request or write for it",
+    AssetState.UNKNOWN: "{} is governed, but this node has no record of any request or write for it",
 }
 _UNWRITTEN: Final = {
-    State.SERVED: "and was read for queries without storing a version",
-    State.OFFERED: "but only to be read for pooled queries",
-    State.BEGUN: "and its step has started, but no write has been recorded",
-    State.LAPSED: "but the permit has expired and no write has been recorded",
-    State.PERMITTED: "but no write has been recorded yet",
+    AssetState.SERVED: "and was read for queries without storing a version",
+    AssetState.OFFERED: "but only to be read for pooled queries",
+    AssetState.BEGUN: "and its step has started, but no write has been recorded",
+    AssetState.LAPSED: "but the permit has expired and no write has been recorded",
+    AssetState.PERMITTED: "but no write has been recorded yet",
 }
-_WRITTEN: Final = (State.WRITTEN, State.TAINTED, State.INVALIDATED)
+_WRITTEN: Final = (AssetState.WRITTEN, AssetState.TAINTED, AssetState.INVALIDATED)
 _UNSEEN: Final = "Comity did not observe the columns of this version."
 _CHECKED: Final = "Comity did not modify the table, and only checked that it complies with the permit."
 _UNLISTED: Final = "it is not in the export's allowlist"
@@ -77,7 +77,7 @@ _FATES: Final = {
 """The things that can happen to a column, from the strictest on."""
 
 
-def first_line(answers: Sequence[Reasons]) -> str:
+def first_line(answers: Sequence[WhyResponse]) -> str:
     """Answer the question in one line, from the answers of one coalition or of several."""
     first = answers[0]
     if any("realm" not in answer for answer in answers):
@@ -90,31 +90,37 @@ def first_line(answers: Sequence[Reasons]) -> str:
     return _asset_line(joined(map(verdict_on_asset, answers)))
 
 
-def _run_line(answers: Sequence[Reasons]) -> str:
+def _run_line(answers: Sequence[WhyResponse]) -> str:
     """Name the asset of a run or an intent that has the worst state, and count the assets that were written."""
-    first, by_slot = answers[0], dict[tuple[str, str], list[Verdict]]()
+    first, by_slot = answers[0], dict[tuple[str, str], list[AssetSummary]]()
     for verdict in (part for answer in answers for part in verdicts_of(answer)):
         by_slot.setdefault((verdict.asset, verdict.step), []).append(verdict)
     verdicts = [joined(parts) for parts in by_slot.values()]
     run = f"Run {named(first['name'])}" if first["what"] == "run" else ""
     refusals = [row for answer in answers for row in answer["refused"] if not is_of_copy(row)]
-    failed = {part.step for part in verdicts if part.state <= State.STOPPED or part.state is State.WRITTEN}
+    failed = {
+        part.step for part in verdicts if part.state <= AssetState.STOPPED or part.state is AssetState.WRITTEN
+    }
     if run and (others := [row for row in refusals if row["step"] not in failed]):
         where = f"at step {named(others[0]['step'])}" if others[0]["step"] else "before its first step"
-        if not any(verdict.state in (State.REFUSED, State.FAILED) for verdict in verdicts):
+        if not any(verdict.state in (AssetState.REFUSED, AssetState.FAILED) for verdict in verdicts):
             return _because(f"{run} was stopped {where}", [others[0]["message"].partition("\n")[0]])
     if not verdicts:
         return f"{run} has no intents on this node."
-    verdicts = [part for part in verdicts if part.state not in (State.SERVED, State.OFFERED)] or verdicts
+    verdicts = [
+        part for part in verdicts if part.state not in (AssetState.SERVED, AssetState.OFFERED)
+    ] or verdicts
     worst = min(verdicts, key=lambda verdict: (verdict.state, not verdict.effects))
     if len(verdicts) == 1 or any(answer["intents_more"] for answer in answers):
         return f"{run}: {_asset_line(worst)}" if run else _asset_line(worst)
     written = sum(part.state in _WRITTEN for part in verdicts)
     count = f"{run or 'The step'} has recorded writes for {written} of {len(verdicts)} requested assets."
-    return count if worst.state is State.WRITTEN and not worst.effects else f"{count} {_asset_line(worst)}"
+    return (
+        count if worst.state is AssetState.WRITTEN and not worst.effects else f"{count} {_asset_line(worst)}"
+    )
 
 
-def _asset_line(verdict: Verdict) -> str:
+def _asset_line(verdict: AssetSummary) -> str:
     from comity.protocol.pooling.records import is_answer
 
     name, limits = verdict.label, _restrictions_phrase(verdict.effects)
@@ -139,7 +145,7 @@ def _asset_line(verdict: Verdict) -> str:
     return " ".join((line, *dict.fromkeys(sentence for _, sentence in verdict.copies), *verdict.notes))
 
 
-def _restrictions_phrase(effects: Iterable[Effect]) -> str:
+def _restrictions_phrase(effects: Iterable[PermitEffect]) -> str:
     """Say how a permit restricts a table, as the end of a sentence."""
     names: dict[str, list[str]] = {}
     for effect in _strictest(effects):
@@ -153,16 +159,16 @@ def _restrictions_phrase(effects: Iterable[Effect]) -> str:
     return f" {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else "".join(f" {p}" for p in parts)
 
 
-def _strictest(effects: Iterable[Effect]) -> list[Effect]:
+def _strictest(effects: Iterable[PermitEffect]) -> list[PermitEffect]:
     """Keep the strictest effect on each column, and each effect on rows once."""
     ranks = {fate: rank for rank, fate in enumerate(_FATES)}
-    strictest: dict[str, Effect] = {}
+    strictest: dict[str, PermitEffect] = {}
     for effect in sorted(effects, key=lambda effect: ranks.get(effect.fate, len(ranks))):
         strictest.setdefault(effect.column.casefold() or effect.fate, effect)
     return list(strictest.values())
 
 
-def _column_line(verdict: Verdict, column: str) -> str:
+def _column_line(verdict: AssetSummary, column: str) -> str:
     name, asset, key = named(column), verdict.label, column.casefold()
     is_written = verdict.state in _WRITTEN
     if not is_written and verdict.state not in _UNWRITTEN:
@@ -203,11 +209,11 @@ def _column_line(verdict: Verdict, column: str) -> str:
             f"{asset} has no column named {name}: {cause}. Its columns are"
             f" {first_of([*map(named, verdict.columns)])}."
         )
-    invalidated = ["This version was invalidated."] if verdict.state is State.INVALIDATED else []
+    invalidated = ["This version was invalidated."] if verdict.state is AssetState.INVALIDATED else []
     return " ".join((answer, *copies, *invalidated))
 
 
-def _cause_of_absence(verdict: Verdict) -> str:
+def _cause_of_absence(verdict: AssetSummary) -> str:
     """Why a version lacks a column that no rule of the verdict names."""
     if verdict.is_checked:
         return "it was absent when Comity checked the table"
@@ -224,7 +230,7 @@ def _cause_of_absence(verdict: Verdict) -> str:
     return "no rule drops it, so either it is missing from an input or the step omitted it"
 
 
-def _fate_line(verdict: Verdict, column: str, fate: str, reasons: Sequence[str]) -> str:
+def _fate_line(verdict: AssetSummary, column: str, fate: str, reasons: Sequence[str]) -> str:
     """A column is *withheld* only if the record says that the step's table had it."""
     name, asset, key = named(column), verdict.label, column.casefold()
     if fate != DROPPED:

@@ -9,7 +9,7 @@ from typing import Any
 
 import typer
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import when
 from comity.node.cli.terminal.options import SigningOptions
@@ -21,7 +21,7 @@ from comity.node.coalition.epoch_signing import certificate_for, sign_draft
 from comity.node.coalition.file_verification import verified
 from comity.node.coalition.memberships import home_coalitions
 from comity.node.maintenance.joining import join_coalition
-from comity.node.signing.context import Hand, now
+from comity.node.signing.context import SigningContext, now
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -36,7 +36,7 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
     meant = [by_home[hand.home]] if at.coalition else present(list(by_home.values()))
     author = hand.organization(at.organization_key, None)
     rows: list[dict[str, Any]] = []
-    signed: list[tuple[Hand, CoalitionFile, dict[str, Any]]] = []
+    signed: list[tuple[SigningContext, CoalitionFile, dict[str, Any]]] = []
     for home, belonging in by_home.items():
         if belonging in meant:
             row: dict[str, Any] = {"name": belonging.name, "coalition": belonging.coalition}
@@ -76,7 +76,7 @@ def _noting_problem(row: dict[str, Any]) -> Generator[None]:
         row["problem"] = str(exc)
 
 
-def _with_renewed_certificate(hand: Hand, author: Author, days: int) -> CoalitionFile:
+def _with_renewed_certificate(hand: SigningContext, author: SigningIdentity, days: int) -> CoalitionFile:
     held = hand.coalition()
     verified(held)
     if held.draft is not None:
@@ -87,7 +87,7 @@ def _with_renewed_certificate(hand: Hand, author: Author, days: int) -> Coalitio
     return sign_draft(held, author, read_card(hand.home.card), now(), days=days)
 
 
-def _install_certificate(hand: Hand, signed: CoalitionFile) -> dict[str, Any]:
+def _install_certificate(hand: SigningContext, signed: CoalitionFile) -> dict[str, Any]:
     held, card = hand.coalition(), read_card(hand.home.card)
     if signed.records != held.records:
         verified(signed)

@@ -43,7 +43,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
 app = new_app("coalition", "Create, join, change, or leave a coalition.")
 
@@ -390,7 +390,7 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
     show(value, at.as_json, say)
 
 
-def _say_further_coalition(out: Console, hand: Hand, file: CoalitionFile) -> None:
+def _say_further_coalition(out: Console, hand: SigningContext, file: CoalitionFile) -> None:
     from comity.node.client.coalition_choice import label
     from comity.node.coalition.epoch_view import taxonomy_of
     from comity.node.coalition.memberships import memberships
@@ -435,7 +435,7 @@ def merge(
     """
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
     from comity.node.coalition.epoch_view import standing_of
-    from comity.node.coalition.merging import Copy, merge_copies
+    from comity.node.coalition.merging import CoalitionFileCopy, merge_copies
 
     if len({path.resolve() for path in files}) < 2:  # noqa: PLR2004  two are the fewest that can be merged
         raise ConfigError(
@@ -443,7 +443,7 @@ def merge(
             " members signed."
         )
     require_free(out, *files, force=force)
-    copies = [Copy(str(path), read_coalition(path)) for path in files]
+    copies = [CoalitionFileCopy(str(path), read_coalition(path)) for path in files]
     merged = merge_copies(copies)
     target = out or files[0]
     changed = replace(merged, made=copies[0].file.made) != copies[0].file

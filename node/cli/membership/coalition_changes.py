@@ -25,18 +25,18 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.attestation.authority.authoring import Author
+    from comity.attestation.authority.authoring import SigningIdentity
     from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
 app = new_app()
 
 
 def _draft(
     at: SigningOptions,
-    hand: Hand,
+    hand: SigningContext,
     out: Path,
-    draft: Callable[[CoalitionFile, Author, int], CoalitionFile],
+    draft: Callable[[CoalitionFile, SigningIdentity, int], CoalitionFile],
     *,
     force: bool,
     signs: bool = True,
@@ -180,14 +180,14 @@ def upgrade(
     from comity.attestation.bundles.engine_ids import engine_id
     from comity.node.coalition.epoch_signing import epoch_of
     from comity.node.coalition.name_warnings import require_members
-    from comity.node.coalition.next_epoch_drafts import Changes, draft_successor
+    from comity.node.coalition.next_epoch_drafts import EpochChanges, draft_successor
 
     require_free(out, force=force)
     hand = at.hand()
 
-    def draft(held: CoalitionFile, author: Author, now: int) -> CoalitionFile:
+    def draft(held: CoalitionFile, author: SigningIdentity, now: int) -> CoalitionFile:
         newest = held.epochs and epoch_of(held.epochs[-1]).engines == (engine_id(),)
-        changes: Changes = {"upgrade": not (newest and (ballots or publisher)), "ballots": ballots}
+        changes: EpochChanges = {"upgrade": not (newest and (ballots or publisher)), "ballots": ballots}
         if publisher:
             require_members("--publisher", publisher, list(held.in_force))
             changes["publishers"] = publisher
@@ -229,18 +229,18 @@ def rekey(
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.next_epoch_drafts import draft_keys, read_keys
     from comity.node.node_dir.remembered_devices import recalled, remember, remembered
-    from comity.node.node_dir.signing_devices import Device
+    from comity.node.node_dir.signing_devices import SigningDevice
 
     require_free(out, force=force)
     hand = at.hand()
     places = [hand.place(name) for name in add or ()]
     added, signer = read_keys(places, hand.passphrase)
     dropped, _ = read_keys([hand.place(name) for name in drop or ()], hand.passphrase)
-    devices = [place for place in places if isinstance(place, Device)]
+    devices = [place for place in places if isinstance(place, SigningDevice)]
     for device in devices:
         device.check()
 
-    def draft(held: CoalitionFile, author: Author, now: int) -> CoalitionFile:
+    def draft(held: CoalitionFile, author: SigningIdentity, now: int) -> CoalitionFile:
         voter = read_card(hand.home.card).node_key
         known, other = remembered(hand.home), signer
         staying = [key for key in held.keys_of(author.member) if key in known and key not in dropped]

@@ -183,7 +183,7 @@ def invite(
     either `joined` or `proposed`. If you also pass --member, the stages are `invited`, `arrived`, `gathered`,
     `signed`, and `joined`.
     """
-    from comity.node.cli.membership.invitation_rules import Founding
+    from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
     from comity.node.cli.membership.invitation_steps import expected_fingerprint
     from comity.node.cli.membership.inviter import invite_founders, run_invitation
     from comity.node.cli.membership.sample_tables import proposed_tables
@@ -198,7 +198,9 @@ def invite(
     tables, guesses = proposed_tables(table or [], person or [], approval, encoding)
     founding = None
     if name:
-        rules = partial(Founding.of, name, asset or [], purpose or "research", policy or [], taxonomy, tables)
+        rules = partial(
+            NewCoalitionSpec.of, name, asset or [], purpose or "research", policy or [], taxonomy, tables
+        )
         founding = rules(is_closed=bool(asset) and wants_closed(closed, as_json=at.as_json), keep=keep or [])
         if asset and closed is None:
             founding = replace(founding, fallback=rules())

@@ -11,7 +11,7 @@ from comity.node.messages.escaping import named
 from comity.protocol.limits import LEASE_S
 
 if TYPE_CHECKING:
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
 ENGINE_DIGITS: Final = 16
@@ -111,14 +111,14 @@ def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None)
         )
 
 
-def say_drafted(console: Console, hand: Hand, value: Any) -> None:
+def say_drafted(console: Console, hand: SigningContext, value: Any) -> None:
     """Print the state of a new draft, and who has to sign it."""
     say_warnings(console, value["warnings"])
     say_standing(console, value)
     say_next(console, hand, value)
 
 
-def say_next(console: Console, hand: Hand, value: Any) -> None:
+def say_next(console: Console, hand: SigningContext, value: Any) -> None:
     """Print the next step after an epoch was drafted."""
     if value["ballot"]:
         if value["own_missing"]:

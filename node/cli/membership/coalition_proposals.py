@@ -21,7 +21,7 @@ from comity.protocol.limits import SIGNING_S_MAX
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import EpochProposal
     from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
 app = new_app()
 
@@ -106,7 +106,7 @@ def propose(
     show(value, at.as_json, say)
 
 
-def _advice_without_draft(hand: Hand, content: CoalitionFile, file: Path) -> str:
+def _advice_without_draft(hand: SigningContext, content: CoalitionFile, file: Path) -> str:
     newest = len(content.epochs) - 1
     held = hand.coalition() if hand.home.coalition.exists() else None
     if content.epochs and (held is None or newest >= len(held.epochs)):
@@ -120,7 +120,7 @@ def _advice_without_draft(hand: Hand, content: CoalitionFile, file: Path) -> str
     )
 
 
-def _proposed_until(hand: Hand, draft: bytes) -> int:
+def _proposed_until(hand: SigningContext, draft: bytes) -> int:
     """The time until which a draft is proposed already; 0 if it is not, or not any more."""
     for proposal in hand.reader().proposals():
         if proposal["draft"] == draft.hex() and proposal["state"] != "ended":
@@ -129,7 +129,7 @@ def _proposed_until(hand: Hand, draft: bytes) -> int:
     return 0
 
 
-def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
+def require_open(hand: SigningContext, file: CoalitionFile, deed: str) -> None:
     """Refuse a draft if this home has an epoch of its number already, or if its author has withdrawn it.
 
     Without ballots, a withdrawn draft may still be signed, with a warning. `deed` is `sign` or `propose`.
@@ -171,11 +171,11 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
         )
 
 
-def require_proposal_file(hand: Hand, file: Path) -> None:
+def require_proposal_file(hand: SigningContext, file: Path) -> None:
     """Refuse the path of a proposal's file that the node has removed, because the proposal is over."""
-    from comity.node.node_dir.node_directory import Home
+    from comity.node.node_dir.node_directory import NodeDirectory
 
-    folders = {home.proposals.resolve() for home in (Home(hand.home.path), *hand.home.coalitions())}
+    folders = {home.proposals.resolve() for home in (NodeDirectory(hand.home.path), *hand.home.coalitions())}
     if file.resolve().parent in folders and not file.exists():
         raise ConfigError(
             f"{file}: This proposal is no longer open. It was adopted, withdrawn, or superseded, or it has"
@@ -184,9 +184,11 @@ def require_proposal_file(hand: Hand, file: Path) -> None:
         )
 
 
-def submit_draft(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = "") -> EpochProposal:
+def submit_draft(
+    hand: SigningContext, file: CoalitionFile, *, until: int = 0, reason: str = ""
+) -> EpochProposal:
     """Give the newest epoch of a file to the running node, with its signatures and the records that it names."""
-    from comity.node.client.governance_schemas import ProposalForm
+    from comity.node.client.governance_schemas import ProposalRequest
     from comity.node.coalition.signed_successors import note_sent
 
     newest = file.newest
@@ -199,7 +201,7 @@ def submit_draft(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str
     # Nothing leaves while no node answers.
     client.status()
     note_sent(hand.home, newest)
-    return client.propose(ProposalForm(draft, records, until, reason))
+    return client.propose(ProposalRequest(draft, records, until, reason))
 
 
 @command(
@@ -244,11 +246,11 @@ def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption
     on it in a ballot. If you decline another member's proposal, it can still take effect if enough other
     members sign it.
     """
-    from comity.node.client.governance_schemas import DeclineForm
+    from comity.node.client.governance_schemas import ProposalWithdrawalRequest
 
     hand = at.hand()
     draft = _whole_draft_id(proposal, [entry["draft"] for entry in hand.reader().proposals()])
-    value: Any = hand.operator().withdraw_proposal(DeclineForm(draft, reason))
+    value: Any = hand.operator().withdraw_proposal(ProposalWithdrawalRequest(draft, reason))
     show(value, at.as_json, lambda out: _say_proposal(out, hand, value))
 
 
@@ -278,12 +280,12 @@ def newcomers_of(proposal: EpochProposal) -> set[str]:
     return {change["member"] for change in proposal["changes"] if change["what"] == "joins"}
 
 
-def say_proposals(out: Console, hand: Hand, proposals: Sequence[EpochProposal]) -> None:
+def say_proposals(out: Console, hand: SigningContext, proposals: Sequence[EpochProposal]) -> None:
     for proposal in proposals:
         _say_proposal(out, hand, proposal)
 
 
-def _say_proposal(out: Console, hand: Hand, proposal: Any) -> None:
+def _say_proposal(out: Console, hand: SigningContext, proposal: Any) -> None:
     from comity.node.maintenance.proposal_files import proposal_file
 
     why = f" ({proposal['reason']})" if proposal["reason"] else ""

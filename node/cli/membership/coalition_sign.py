@@ -40,7 +40,7 @@ from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
 from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent_signature
 from comity.node.maintenance.proposal_files import proposal_file
 from comity.node.messages.escaping import word
-from comity.node.signing.context import Hand, is_prefix, now
+from comity.node.signing.context import SigningContext, is_prefix, now
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
@@ -176,7 +176,7 @@ def sign_file(
     show(value, at.as_json, lambda console: _say_signed(console, value, before, hand))
 
 
-def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: Hand) -> None:
+def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: SigningContext) -> None:
     say_standing(console, value)
     if value["node_told"]:
         console.print("The running node has received your signature and will send it to the other members.")
@@ -205,7 +205,7 @@ def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: Hand)
         console.print(f"Nothing changed. {done}.")
 
 
-def _submit_signature(hand: Hand, file: CoalitionFile) -> bool:
+def _submit_signature(hand: SigningContext, file: CoalitionFile) -> bool:
     """Give the signature to the running node. Return whether it has it."""
     if not hand.home.coalition.exists():
         return False
@@ -232,7 +232,11 @@ def _require_rules_in_file(file: CoalitionFile) -> None:
 
 
 def _say_draft(
-    console: Console, file: CoalitionFile, changes: list[dict[str, Any]], hand: Hand, effects: list[str]
+    console: Console,
+    file: CoalitionFile,
+    changes: list[dict[str, Any]],
+    hand: SigningContext,
+    effects: list[str],
 ) -> None:
     """Print what is about to be signed: all rules for a new member, otherwise what changes in them."""
     if file.draft is None:

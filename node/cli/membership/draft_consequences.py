@@ -8,14 +8,14 @@ from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.cli.terminal.formatting import counted
 from comity.node.client import NodeError
-from comity.node.client.list_filters import LIMIT_MAX, Selection
+from comity.node.client.list_filters import LIMIT_MAX, ListFilter
 from comity.node.client.problems import first_of
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.coalition.epoch_view import policies_of
 from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.coalition.memberships import taken_part_in
-from comity.node.signing.context import Hand
+from comity.node.signing.context import SigningContext
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.decision_inputs.editions import CHANGES, engine_for
 from comity.protocol.errors import ConfigError
@@ -33,7 +33,7 @@ _STAY: Final = (
 )
 
 
-def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
+def consequences(hand: SigningContext, file: CoalitionFile) -> list[str]:
     """The sentences to read before one signs the draft in a file."""
     if file.draft is None or not file.epochs:
         return newly_shared(hand, file)
@@ -81,7 +81,7 @@ def _edition_changes(before: Epoch, after: Epoch) -> list[str]:
     return [change for edition, changes in CHANGES.items() if old < edition <= new for change in changes]
 
 
-def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
+def newly_shared(hand: SigningContext, file: CoalitionFile) -> list[str]:
     """A sentence about internal assets that partners would decide on under the draft in a file."""
 
     def covers(epoch: SignedRecord, asset: str) -> bool:
@@ -91,7 +91,7 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
         return []
     try:
         own = [e.file.coalition for e in taken_part_in(hand.home) if len(e.file.members) == 1]
-        asked = [hand.within(e).reader().listed("intents", Selection(limit=LIMIT_MAX)).rows for e in own]
+        asked = [hand.within(e).reader().listed("intents", ListFilter(limit=LIMIT_MAX)).rows for e in own]
     except (NodeError, ConfigError):
         return []
     assets = sorted({output["asset"] for rows in asked for row in rows for output in row["assets"]})
@@ -100,7 +100,7 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
     return [f"{note}: {assets_as_written(first_of(new))}."] if new else []
 
 
-def _dropped_key_effects(hand: Hand, file: CoalitionFile, before: Epoch, after: Epoch) -> list[str]:
+def _dropped_key_effects(hand: SigningContext, file: CoalitionFile, before: Epoch, after: Epoch) -> list[str]:
     """The effects on votes, if the draft drops the key that certified a node."""
     had = {member.id: set(member.keys) for member in before.members}
     certified = {(record.header.member, record.header.key) for record in file.of_kind("node_certificate")}
@@ -128,7 +128,7 @@ def _dropped_key_effects(hand: Hand, file: CoalitionFile, before: Epoch, after: 
     return lines
 
 
-def _of_departure(hand: Hand, member: str) -> list[str]:
+def _of_departure(hand: SigningContext, member: str) -> list[str]:
     """The effects on the data, the consent, the credentials and the open intents of a member that leaves."""
     try:
         known: Any = hand.reader().departure(member)

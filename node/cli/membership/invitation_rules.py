@@ -31,7 +31,7 @@ from comity.protocol.serialization.name_escaping import whole_pattern
 
 
 @dataclass(frozen=True, slots=True)
-class Founding:
+class NewCoalitionSpec:
     """The name and the rules of a new coalition."""
 
     name: str
@@ -39,7 +39,7 @@ class Founding:
     policies: Sequence[PolicySource]
     files: dict[str, str]
     """The texts of the rules, if Comity has proposed them."""
-    fallback: Founding | None = None
+    fallback: NewCoalitionSpec | None = None
     """The open rules for founders that cannot judge these closed ones, if the inviter has not asked for either."""
     edition: Edition = NEWEST
 
@@ -55,7 +55,7 @@ class Founding:
         *,
         is_closed: bool = False,
         keep: Sequence[str] = (),
-    ) -> Founding:
+    ) -> NewCoalitionSpec:
         """Read and check the rules, so that a mistake in them costs no code. `tables` is TOML for proposed rules.
 
         Raises:
@@ -104,7 +104,7 @@ class Founding:
             steps.tell(at, *guesses, absence_tolerated(members))
         warn(guesses if at.as_json else [], strict=False)
 
-    def for_newcomers(self, at: SigningOptions, editions: Mapping[str, int]) -> Founding:
+    def for_newcomers(self, at: SigningOptions, editions: Mapping[str, int]) -> NewCoalitionSpec:
         """Rules that all newcomers can judge, by the newest edition of each. Says whether their exports are closed.
 
         Raises:

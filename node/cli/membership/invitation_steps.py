@@ -18,7 +18,7 @@ from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_json
 from comity.node.client.node_errors import NodeNotRunningError
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.cards import Card, read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
 from comity.node.coalition.epoch_view import policies_of, standing_of, taxonomy_of
@@ -27,7 +27,7 @@ from comity.node.maintenance.joining import JoinResult, join_coalition
 from comity.node.maintenance.new_coalition import AUTOMATION
 from comity.node.messages.escaping import word
 from comity.node.node_dir.address import is_local
-from comity.node.signing.context import Hand
+from comity.node.signing.context import SigningContext
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.governance import Member, PublicKey, Taxonomy
 from comity.protocol.errors import ComityError, ConfigError
@@ -72,13 +72,15 @@ def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, 
             f"The key for {other.member} is {key}, which does not match --expect-key. No configuration"
             " version was signed."
         )
-        raise Refused(
+        raise RequestRefusedError(
             "invitation_declined", text, hint=("Someone may have copied or replaced the invitation code.")
         )
     if not expected:
         tell(at, f"Ask {other.member} to read you their key over a separate channel, such as a phone call.")
         if not confirmed_afresh(f"Do the keys match, and {question}?"):
-            raise Refused("invitation_declined", "You declined, so no configuration version was signed.")
+            raise RequestRefusedError(
+                "invitation_declined", "You declined, so no configuration version was signed."
+            )
 
 
 def expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str) -> bytes | None:
@@ -123,9 +125,11 @@ def require_same_fingerprint(fingerprint: bytes, expected: bytes | None, questio
     """Raise `Refused` unless the founders' fingerprint equals `expected`; if that is None, ask the person."""
     if expected is None:
         if not confirmed_afresh(f"Does every founding member see {in_groups(fingerprint)}, and {question}?"):
-            raise Refused("invitation_declined", "You declined, so no configuration version was signed.")
+            raise RequestRefusedError(
+                "invitation_declined", "You declined, so no configuration version was signed."
+            )
     elif fingerprint != expected:
-        raise Refused(
+        raise RequestRefusedError(
             "invitation_declined",
             f"The fingerprint of the founding members' keys is {in_groups(fingerprint)}, which does not"
             " match --fingerprint. No configuration version was signed.",
@@ -136,7 +140,7 @@ def require_same_fingerprint(fingerprint: bytes, expected: bytes | None, questio
         )
 
 
-def own_card(hand: Hand, key: PublicKey, others: Sequence[str]) -> Card:
+def own_card(hand: SigningContext, key: PublicKey, others: Sequence[str]) -> Card:
     """The card with which this node enters a coalition. Loopback addresses stay only if `others` are such, too.
 
     Raises:
@@ -163,14 +167,14 @@ def classes_for(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence
     return classes
 
 
-def join_with_file(hand: Hand, file: CoalitionFile) -> JoinResult:
+def join_with_file(hand: SigningContext, file: CoalitionFile) -> JoinResult:
     """Join with a file, as `comity coalition join FILE` does."""
     with TemporaryDirectory(dir=hand.home.invitations) as folder:
         write_coalition(path := Path(folder) / "coalition.toml", file)
         return join_coalition(hand, path, None)
 
 
-def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) -> None:
+def finish(at: SigningOptions, hand: SigningContext, joined: JoinResult, automation: str) -> None:
     """Say that the organization has joined, and offer the credential for automation."""
     file, member = joined.file, hand.config().member
     hand = hand.within(file.coalition)
@@ -206,7 +210,7 @@ def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) 
             value["credential"] = _issue(at, hand, proposed)
         except ComityError as exc:
             code, message, _ = described(exc)
-            raise Refused(
+            raise RequestRefusedError(
                 code,
                 f"You joined the coalition, but the credential could not be issued: {message}",
                 hint=later,
@@ -224,7 +228,7 @@ def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) 
         print_json(value)
 
 
-def _issue(at: SigningOptions, hand: Hand, authority_class: str) -> str:
+def _issue(at: SigningOptions, hand: SigningContext, authority_class: str) -> str:
     options = CredentialOptions(AUTOMATION, "automation", (authority_class,), node_key=True)
     record, body = sign_credential(hand, options, organization_key=at.organization_key)
     try:

@@ -14,41 +14,47 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import key_id, merge_signatures
 from comity.attestation.bundles.roots import fingerprint
 from comity.gossip.invitees import guest_key
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.membership.coalition_proposals import DAYS, require_open, submit_draft
 from comity.node.cli.membership.draft_consequences import consequences
-from comity.node.cli.membership.invitation_rules import Founding
+from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
 from comity.node.cli.terminal.formatting import when
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import print_json, warn
 from comity.node.cli.terminal.progress import work
-from comity.node.client.governance_schemas import InvitationForm
-from comity.node.client.problems import Refused
+from comity.node.client.governance_schemas import InvitationRequest
+from comity.node.client.problems import RequestRefusedError
 from comity.node.clock import DAY_S
 from comity.node.coalition import epoch_signing as drafts
 from comity.node.coalition.cards import Card, read_card, require_distinct
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition
 from comity.node.coalition.file_verification import verified
-from comity.node.coalition.invitation_code import FINGERPRINT_BYTES, SECRET_BYTES, Code, format_code, seed_of
+from comity.node.coalition.invitation_code import (
+    FINGERPRINT_BYTES,
+    SECRET_BYTES,
+    InvitationCode,
+    format_code,
+    seed_of,
+)
 from comity.node.coalition.invitation_messages import (
-    Folder,
     Founders,
-    Introduction,
     Invitation,
-    Offer,
-    Request,
+    InvitationFolder,
+    InvitationOffer,
+    InviteeRequest,
+    SignedCard,
 )
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.name_warnings import epoch_warnings
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.signed_successors import keep_to_successor
 from comity.node.node_dir.address import is_local
-from comity.node.signing.context import Hand, decoded, now
+from comity.node.signing.context import SigningContext, decoded, now
 from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
@@ -62,38 +68,40 @@ FILE_BYTES_MAX: Final = FRAME_BYTES_MAX * 7 // 8
 
 
 @dataclass(frozen=True, slots=True)
-class _OpenCode:
+class _OpenInvitation:
     """A code that the node answers. `context` is that of the newcomer's introduction, and `via` is the relay."""
 
-    code: Code
-    folder: Folder
+    code: InvitationCode
+    folder: InvitationFolder
     context: bytes
     via: str
 
-    def offer(self, author: Author, own: Card, file: CoalitionFile, draft: SignedRecord) -> None:
+    def offer(self, author: SigningIdentity, own: Card, file: CoalitionFile, draft: SignedRecord) -> None:
         """Give the newcomer the draft, without the inviter's signature."""
         blank = tuple(replace(signature, value=bytes(len(signature.value))) for signature in draft.signatures)
         offered = format_coalition(replace(file, draft=replace(draft, signatures=blank)))
-        self.folder.write(Offer(Introduction.of(own, author.signer, self.context + draft.id), offered))
+        self.folder.write(
+            InvitationOffer(SignedCard.of(own, author.signer, self.context + draft.id), offered)
+        )
 
 
 @contextmanager
 def _open_code(
-    hand: Hand, own: Card, held: CoalitionFile | None, until: int, founder: str | None = None
-) -> Generator[_OpenCode]:
+    hand: SigningContext, own: Card, held: CoalitionFile | None, until: int, founder: str | None = None
+) -> Generator[_OpenInvitation]:
     secret = secrets.token_bytes(SECRET_BYTES)
     key = guest_key(seed_of(secret))
-    folder = Folder.of(hand.home, key)
+    folder = InvitationFolder.of(hand.home, key)
     with folder.attended():
-        way = hand.operator().invite(InvitationForm(key.hex(), until, hand.asks if held else ""))
+        way = hand.operator().invite(InvitationRequest(key.hex(), until, hand.asks if held else ""))
         pin = (fingerprint(held.roots()) if held else key_id(own.organization_key))[:FINGERPRINT_BYTES]
         via_key, addresses = bytes.fromhex(way["via_key"]) or None, tuple(way["addresses"])
-        code = Code(own.transport_key, via_key, addresses, pin, until, secret, founder)
-        yield _OpenCode(code, folder, key + own.transport_key, way["via"])
+        code = InvitationCode(own.transport_key, via_key, addresses, pin, until, secret, founder)
+        yield _OpenInvitation(code, folder, key + own.transport_key, way["via"])
 
 
 def run_invitation(
-    at: SigningOptions, founding: Founding | None, minutes: int, expect_key: str, automation: str
+    at: SigningOptions, founding: NewCoalitionSpec | None, minutes: int, expect_key: str, automation: str
 ) -> None:
     """Print a code, and take the newcomer through to the coalition, or to the proposal that admits it."""
     hand, expected = at.hand(), steps.expected_digits(at, expect_key)
@@ -129,7 +137,7 @@ def run_invitation(
 
 def invite_founders(
     at: SigningOptions,
-    founding: Founding,
+    founding: NewCoalitionSpec,
     names: list[str],
     minutes: int,
     expected: bytes | None,
@@ -189,7 +197,7 @@ def _require_newcomers(names: list[str], inviter: str) -> None:
         )
 
 
-def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
+def _require_foundable(hand: SigningContext, founding: NewCoalitionSpec, automation: str) -> None:
     names = [held.file.name for held in taken_part_in(hand.home) if held.belonging.part == "member"]
     if founding.name in names:
         raise ConfigError(
@@ -199,7 +207,7 @@ def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
 
 
 def _await_cards(
-    at: SigningOptions, codes: dict[str, _OpenCode], until: int
+    at: SigningOptions, codes: dict[str, _OpenInvitation], until: int
 ) -> tuple[dict[str, Card], dict[str, int]]:
     """Wait for each newcomer's card and edition. Raise `Refused` if an organization has used another one's code."""
     cards: dict[str, Card] = {}
@@ -207,7 +215,7 @@ def _await_cards(
     for name, request in _replies(at, codes, until, ()):
         card = cards[name] = request.newcomer.proven(codes[name].context)
         if card.member != name:
-            raise Refused(
+            raise RequestRefusedError(
                 "invitation_used",
                 f"{card.member} used the code that was issued for {name}, so the coalition was not created.",
                 hint=(
@@ -220,14 +228,14 @@ def _await_cards(
     return dict(sorted(cards.items())), editions
 
 
-def _announce(codes: dict[str, _OpenCode], founders: Founders) -> None:
+def _announce(codes: dict[str, _OpenInvitation], founders: Founders) -> None:
     for opened in codes.values():
         opened.folder.write(founders)
 
 
 def _replies(
-    at: SigningOptions, codes: dict[str, _OpenCode], until: int, members: tuple[Member, ...]
-) -> Generator[tuple[str, Request]]:
+    at: SigningOptions, codes: dict[str, _OpenInvitation], until: int, members: tuple[Member, ...]
+) -> Generator[tuple[str, InviteeRequest]]:
     """Yield each newcomer's request as it comes: its first; or once `members` are known, its answer to the draft."""
     awaited = {name: opened.folder for name, opened in codes.items()}
     while awaited:
@@ -237,7 +245,7 @@ def _replies(
         yield name, request
 
 
-def _admitting_coalition(at: SigningOptions, hand: Hand) -> Hand:
+def _admitting_coalition(at: SigningOptions, hand: SigningContext) -> SigningContext:
     """The coalition that the newcomer is to enter: the named one, or the only one with partners.
 
     Raises:
@@ -269,7 +277,7 @@ def _admitting_coalition(at: SigningOptions, hand: Hand) -> Hand:
     return hand
 
 
-def _require_no_proposal(hand: Hand) -> None:
+def _require_no_proposal(hand: SigningContext) -> None:
     """Refuse while a proposal is open; without ballots, also while the node lists any of another member.
 
     Only one draft of a configuration version comes into force, and without ballots each member signs only one.
@@ -287,7 +295,7 @@ def _require_no_proposal(hand: Hand) -> None:
             )
 
 
-def _card_of(hand: Hand, author: Author, held: CoalitionFile | None) -> Card:
+def _card_of(hand: SigningContext, author: SigningIdentity, held: CoalitionFile | None) -> Card:
     """The inviter's card, with the key that signs. A member may use any of its keys."""
     card, key = read_card(hand.home.card), author.signer.public
     if held is not None and key in held.keys_of(card.member):
@@ -317,7 +325,7 @@ def _say_arrived(at: SigningOptions, card: Card, line: str) -> None:
     )
 
 
-def _say_code(at: SigningOptions, code: Code, own: Card, via: str) -> None:
+def _say_code(at: SigningOptions, code: InvitationCode, own: Card, via: str) -> None:
     text, key = format_code(code), own.organization_key
     _report_stage(
         at,
@@ -333,7 +341,7 @@ def _say_code(at: SigningOptions, code: Code, own: Card, via: str) -> None:
     _warn_if_local(code)
 
 
-def _say_codes(at: SigningOptions, codes: dict[str, _OpenCode]) -> None:
+def _say_codes(at: SigningOptions, codes: dict[str, _OpenInvitation]) -> None:
     texts = {name: format_code(opened.code) for name, opened in codes.items()}
     first = next(iter(codes.values())).code
     _report_stage(
@@ -349,13 +357,13 @@ def _say_codes(at: SigningOptions, codes: dict[str, _OpenCode]) -> None:
     _warn_if_local(first)
 
 
-def _say_draft(at: SigningOptions, hand: Hand, file: CoalitionFile, receiver: str) -> None:
+def _say_draft(at: SigningOptions, hand: SigningContext, file: CoalitionFile, receiver: str) -> None:
     notes = [*consequences(hand, file), *(warning["message"] for warning in epoch_warnings(file))]
     steps.tell(at, *notes, f"Sending the member list and rules to {receiver}.")
     warn(notes if at.as_json else [], strict=False)
 
 
-def _warn_if_local(code: Code) -> None:
+def _warn_if_local(code: InvitationCode) -> None:
     if all(map(is_local, code.addresses)):
         cure = (
             "To invite a remote partner, start the node with --address HOST:PORT, or ask the partner to"
@@ -365,8 +373,8 @@ def _warn_if_local(code: Code) -> None:
 
 
 def _await_request(
-    at: SigningOptions, folders: dict[str, Folder], until: int, *, to_sign: bool
-) -> tuple[str, Request]:
+    at: SigningOptions, folders: dict[str, InvitationFolder], until: int, *, to_sign: bool
+) -> tuple[str, InviteeRequest]:
     """Wait for a request of any of some newcomers, until the code expires. The node may restart meanwhile."""
     whom = ", ".join(folders) + (" to sign" if to_sign else "")
     with work(f"Waiting for {whom}", as_json=at.as_json):
@@ -379,7 +387,7 @@ def _await_request(
                 if not to_sign or request.signature or request.ended:
                     return name, request
             time.sleep(LOOK_EVERY_S)
-    raise Refused(
+    raise RequestRefusedError(
         "invitation_expired",
         f"The invitation code expired while waiting for {whom}.",
         hint=("Create a new invitation."),
@@ -387,7 +395,11 @@ def _await_request(
 
 
 def _draft_and_sign(
-    hand: Hand, author: Author, own: Card, cards: list[Card], founding: Founding | None
+    hand: SigningContext,
+    author: SigningIdentity,
+    own: Card,
+    cards: list[Card],
+    founding: NewCoalitionSpec | None,
 ) -> tuple[CoalitionFile, SignedRecord]:
     require_distinct([own, *cards])
     if founding is None:
@@ -409,7 +421,9 @@ def _draft_and_sign(
     return file, file.draft
 
 
-def _with_signature(file: CoalitionFile, draft: SignedRecord, card: Card, request: Request) -> CoalitionFile:
+def _with_signature(
+    file: CoalitionFile, draft: SignedRecord, card: Card, request: InviteeRequest
+) -> CoalitionFile:
     """Take the newcomer's signature and certificate into the inviter's own file, and verify them.
 
     Raises:
@@ -417,7 +431,9 @@ def _with_signature(file: CoalitionFile, draft: SignedRecord, card: Card, reques
         ConfigError: they do not verify.
     """
     if request.ended:
-        raise Refused("invitation_declined", f"{card.member} declined the invitation. Nothing was changed.")
+        raise RequestRefusedError(
+            "invitation_declined", f"{card.member} declined the invitation. Nothing was changed."
+        )
     key = card.organization_key
     certificate = decoded(request.certificate, f"the certificate from {card.member}")
     if certificate.header.member != card.member or not drafts.certificate_for(
@@ -433,7 +449,7 @@ def _with_signature(file: CoalitionFile, draft: SignedRecord, card: Card, reques
     return file
 
 
-def _propose(at: SigningOptions, hand: Hand, file: CoalitionFile, newcomer: str) -> None:
+def _propose(at: SigningOptions, hand: SigningContext, file: CoalitionFile, newcomer: str) -> None:
     require_open(hand, file, "propose")
     _require_no_proposal(hand)
     keep_to_successor(hand.home, hand.config().member, file.draft, drafted_now=True)

@@ -12,12 +12,12 @@ from typing import Final
 import msgspec
 import trio
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine_ids import ENGINES, NEWEST
 from comity.attestation.bundles.roots import fingerprint
-from comity.gossip.invitees import VisitError, guest_key
-from comity.gossip.transport import Fault
+from comity.gossip.invitees import InviteeRequestError, guest_key
+from comity.gossip.transport import ConnectionFault
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.membership.coalition_output import RULE_WARNINGS_MAX, say_governance, say_warnings
 from comity.node.cli.membership.draft_consequences import newly_shared
@@ -25,30 +25,30 @@ from comity.node.cli.terminal.formatting import when
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, warn
 from comity.node.cli.terminal.progress import ProgressLine, work
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, parse_coalition
 from comity.node.coalition.epoch_signing import certificate_for, epoch_of, sign_draft
 from comity.node.coalition.epoch_view import bodies_missing, governance_of, policies_of, taxonomy_of
 from comity.node.coalition.fault_tolerance import absence_tolerated
 from comity.node.coalition.file_verification import verified
-from comity.node.coalition.invitation_code import Code, parse_code, seed_of
+from comity.node.coalition.invitation_code import InvitationCode, parse_code, seed_of
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
 from comity.node.coalition.invitation_messages import (
-    Answer,
-    Folder,
     Founders,
-    Introduction,
-    Offer,
-    Request,
-    Signed,
+    InvitationFolder,
+    InvitationOffer,
+    InviteeRequest,
+    InviterResponse,
+    SignedCard,
+    SignedDraftNote,
     unpacked,
 )
 from comity.node.coalition.invitations import PENDING_S_MAX
 from comity.node.coalition.memberships import memberships, require_new_name
 from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
 from comity.node.node_dir.peer_proxy import connector
-from comity.node.signing.context import Hand, now
+from comity.node.signing.context import SigningContext, now
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 
@@ -70,8 +70,8 @@ def join_by_code(
     hand.require_made()
     _require_fitting(code, hand, expect_fingerprint)
     key = guest_key(seed_of(code.secret))
-    folder, visit = Folder.of(hand.home, key), _Visit(at, hand, code)
-    signed = folder.read(Signed)
+    folder, visit = InvitationFolder.of(hand.home, key), _InviterClient(at, hand, code)
+    signed = folder.read(SignedDraftNote)
     if signed is None:
         if now() >= code.until:
             raise _expired_error(code)
@@ -81,7 +81,7 @@ def join_by_code(
     for membership in memberships(hand.home):
         if any(epoch.id == signed.draft for epoch in membership.file.epochs):
             message = f"This node has already used the code to join {membership.file.name}."
-            raise Refused(
+            raise RequestRefusedError(
                 "invitation_used", message, hint="To see your coalitions, run: comity coalition list"
             )
     steps.tell(
@@ -99,7 +99,7 @@ def join_by_code(
     steps.finish(at, hand, joined, automation)
 
 
-def _require_fitting(code: Code, hand: Hand, expect_fingerprint: str | None) -> None:
+def _require_fitting(code: InvitationCode, hand: SigningContext, expect_fingerprint: str | None) -> None:
     if code.founder is None:
         if expect_fingerprint is not None:
             raise ConfigError(
@@ -107,20 +107,22 @@ def _require_fitting(code: Code, hand: Hand, expect_fingerprint: str | None) -> 
                 " fingerprint. Pass the inviter's key with --expect-key instead."
             )
     elif code.founder != hand.config().member:
-        raise Refused(
+        raise RequestRefusedError(
             "code_wrong",
             f"This code was issued for {code.founder}, but your organization is {hand.config().member}.",
             hint="Ask the inviter for your own code. This attempt did not use up the code.",
         )
 
 
-def _expired_error(code: Code) -> Refused:
-    return Refused("invitation_expired", f"The invitation code expired at {when(code.until)}.", hint=_NEW)
+def _expired_error(code: InvitationCode) -> RequestRefusedError:
+    return RequestRefusedError(
+        "invitation_expired", f"The invitation code expired at {when(code.until)}.", hint=_NEW
+    )
 
 
 def _sign(
-    visit: _Visit, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
-) -> Signed:
+    visit: _InviterClient, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
+) -> SignedDraftNote:
     """Introduce this organization, and sign the draft if the person, or the expected value, agrees."""
     at, hand, code = visit.at, visit.hand, visit.code
     expected_key = "" if code.founder else steps.expected_digits(at, expect_key)
@@ -131,7 +133,7 @@ def _sign(
         raise ConfigError(
             "This code was created by your own node. Send it to the organization that you want to invite."
         )
-    request = Request(Introduction.of(own, author.signer, context), edition=NEWEST)
+    request = InviteeRequest(SignedCard.of(own, author.signer, context), edition=NEWEST)
     compared = None
     if code.founder:
         steps.tell(
@@ -149,7 +151,7 @@ def _sign(
         require_new_name(hand.home, file)
     except ComityError:
         # The same code can never work, so the inviter need not wait.
-        visit.end(Request(request.newcomer, ended="declined"))
+        visit.end(InviteeRequest(request.newcomer, ended="declined"))
         raise
     steps.classes_for(own.member, taxonomy_of(file, draft), automation)
     if not at.as_json:
@@ -161,10 +163,10 @@ def _sign(
             steps.require_compared(at, own, inviter, expected_key, question)
         else:
             steps.require_same_fingerprint(compared, expected, question)
-    except Refused:
-        visit.end(Request(request.newcomer, ended="declined"))
+    except RequestRefusedError:
+        visit.end(InviteeRequest(request.newcomer, ended="declined"))
         raise
-    return Signed(draft.id, _signed_request(request, file, author, own))
+    return SignedDraftNote(draft.id, _signed_request(request, file, author, own))
 
 
 def _shown_fingerprint(at: SigningOptions, founders: Founders, own: Card) -> bytes:
@@ -177,18 +179,24 @@ def _shown_fingerprint(at: SigningOptions, founders: Founders, own: Card) -> byt
     return steps.show_founders(at, founders.members)
 
 
-def _signed_request(request: Request, file: CoalitionFile, author: Author, own: Card) -> Request:
+def _signed_request(
+    request: InviteeRequest, file: CoalitionFile, author: SigningIdentity, own: Card
+) -> InviteeRequest:
     # Only members of the epoch before are bound to one draft. So the newcomer notes none, and can be invited again.
     file = sign_draft(file, author, own, now())
     newest, certificate = file.newest, certificate_for(file.records, own.node, own.node_key)
     if newest is None or certificate is None:
         raise ConfigError("The draft was not signed.")
     signature = next(entry.value for entry in newest.signatures if entry.key == author.signer.key_id)
-    return Request(request.newcomer, signature, certificate.encoded())
+    return InviteeRequest(request.newcomer, signature, certificate.encoded())
 
 
 def _checked(
-    offer: Offer | None, code: Code, context: bytes, own: Card, compared: bytes | None = None
+    offer: InvitationOffer | None,
+    code: InvitationCode,
+    context: bytes,
+    own: Card,
+    compared: bytes | None = None,
 ) -> tuple[Card, CoalitionFile, SignedRecord]:
     """The inviter's card, file and draft. They must fit the code, and admit this organization as its card says."""
     file = parse_coalition(offer.file, "the inviter's file") if offer else None
@@ -241,15 +249,15 @@ def _say_offer(out: Console, inviter: Card, file: CoalitionFile, draft: SignedRe
 
 
 @dataclass
-class _Visit:
+class _InviterClient:
     """The requests to the inviter's node. After its first answer, the command waits for a node that is away."""
 
     at: SigningOptions
-    hand: Hand
-    code: Code
+    hand: SigningContext
+    code: InvitationCode
     has_answered: bool = False
 
-    def until(self, stage: str, request: Request) -> Answer:
+    def until(self, stage: str, request: InviteeRequest) -> InviterResponse:
         """Repeat a request until the invitation is at a stage.
 
         Raises:
@@ -258,12 +266,12 @@ class _Visit:
         with work("Connecting to the inviter", as_json=self.at.as_json) as shown:
             return trio.run(self._until, stage, request, shown)
 
-    def end(self, request: Request) -> None:
+    def end(self, request: InviteeRequest) -> None:
         """Tell the inviter the end, if its node answers. Otherwise the invitation expires there."""
-        with suppress(Refused, ConfigError):
+        with suppress(RequestRefusedError, ConfigError):
             trio.run(replace(self, has_answered=False)._until, "", request, ProgressLine("", None))  # noqa: SLF001  a copy
 
-    async def _until(self, stage: str, request: Request, shown: ProgressLine) -> Answer:
+    async def _until(self, stage: str, request: InviteeRequest, shown: ProgressLine) -> InviterResponse:
         from comity.gossip.libp2p_invitees import visit
 
         code, began = self.code, trio.current_time()
@@ -275,15 +283,15 @@ class _Visit:
                 ) as ask:
                     while True:
                         reply = await ask(msgspec.msgpack.encode(request), timeout_s=ANSWER_S)
-                        answer = unpacked(reply, Answer)
+                        answer = unpacked(reply, InviterResponse)
                         self.has_answered = True
                         if stage in ("", answer.stage, _GATHERED if answer.founders.members else ""):
                             return answer
                         shown.told(f"Waiting for {self._awaited(answer)}")
                         await trio.sleep(min((trio.current_time() - began) / 10, PAUSE_S_MAX))
-            except VisitError as exc:
+            except InviteeRequestError as exc:
                 # A newcomer that has signed may be a member soon, so it waits for a node that restarts.
-                is_forgotten = exc.fault is Fault.TURNED_AWAY and code.via_key is None
+                is_forgotten = exc.fault is ConnectionFault.TURNED_AWAY and code.via_key is None
                 if not (self.has_answered or (stage and request.signature and not is_forgotten)):
                     raise _unreachable_error(exc) from exc
                 if not is_warned:
@@ -302,13 +310,13 @@ class _Visit:
                 await trio.sleep(min((trio.current_time() - began) / 10 + 0.1, PAUSE_S_MAX))
         raise _expired_error(code)
 
-    def _awaited(self, answer: Answer) -> str:
+    def _awaited(self, answer: InviterResponse) -> str:
         """Name whom the newcomer waits for. Raise `Refused` if the invitation has ended."""
         match answer.stage:
             case "waiting" if answer.founders.awaited:
                 return ", ".join(answer.founders.awaited)
             case "withdrawn" if self.code.founder:
-                raise Refused(
+                raise RequestRefusedError(
                     "invitation_withdrawn",
                     "You have not joined, because the invitation was canceled. A founding member declined"
                     " or did not respond, or the inviter withdrew the invitation.",
@@ -318,7 +326,7 @@ class _Visit:
                 return f"signatures from {', '.join(answer.missing)}" if answer.missing else "the inviter"
             case "used":
                 hint = "If you did not use it, someone else has the code. Notify the inviter."
-                raise Refused(
+                raise RequestRefusedError(
                     "invitation_used",
                     "This code has already been used. Each code works only once.",
                     hint=hint,
@@ -328,7 +336,7 @@ class _Visit:
                     "You have not joined, because the inviter withdrew the invitation or the proposal to"
                     " admit you was closed."
                 )
-                raise Refused("invitation_withdrawn", message, hint=_NEW)
+                raise RequestRefusedError("invitation_withdrawn", message, hint=_NEW)
             case "expired":
                 raise _expired_error(self.code)
             case _:
@@ -338,13 +346,13 @@ class _Visit:
                 )
 
 
-def _unreachable_error(exc: VisitError) -> Refused:
+def _unreachable_error(exc: InviteeRequestError) -> RequestRefusedError:
     reason = {
-        Fault.OTHER_KEY: "The node at the address in the code is not the inviter's node",
-        Fault.TURNED_AWAY: (
+        ConnectionFault.OTHER_KEY: "The node at the address in the code is not the inviter's node",
+        ConnectionFault.TURNED_AWAY: (
             "The code was not recognized. Either the invitation is no longer open or the inviter's node is"
             " offline"
         ),
     }.get(exc.fault, "Could not connect to the inviter's node")
     hint = "Run the command again when the inviter's node is running, or ask for a new code."
-    return Refused("invitation_unreachable", f"{reason}: {exc}", hint=hint)
+    return RequestRefusedError("invitation_unreachable", f"{reason}: {exc}", hint=hint)

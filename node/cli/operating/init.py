@@ -28,10 +28,10 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 
 if TYPE_CHECKING:
-    from comity.node.maintenance.new_node_directory import NewHome
-    from comity.node.node_dir.node_directory import Home
-    from comity.node.node_dir.signing_devices import Device
-    from comity.node.signing.context import Hand
+    from comity.node.maintenance.new_node_directory import NodeDirectoryOptions
+    from comity.node.node_dir.node_directory import NodeDirectory
+    from comity.node.node_dir.signing_devices import SigningDevice
+    from comity.node.signing.context import SigningContext
 
 app = new_app()
 
@@ -88,10 +88,10 @@ def init(
     coalitions with partners later.
     """
     from comity.node.coalition.initial_policy import TAXONOMY_FILE
-    from comity.node.maintenance.new_node_directory import NewHome, require_new
+    from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, require_new
     from comity.node.maintenance.own_address import listen_for
     from comity.node.maintenance.service_unit import write_service_unit
-    from comity.node.node_dir.signing_devices import Device
+    from comity.node.node_dir.signing_devices import SigningDevice
 
     hand = at.hand(passphrase_file)
     home, key = hand.home, None if organization_key is None else hand.place(organization_key)
@@ -108,9 +108,11 @@ def init(
             " domain, such as clinic-north.example. It cannot be changed later."
         )
     fitting = listen_for(address) if address else _free_address(named)
-    wanted = NewHome(member=named, node="n1", listen=listen or fitting, addresses=tuple(address or ()))
+    wanted = NodeDirectoryOptions(
+        member=named, node="n1", listen=listen or fitting, addresses=tuple(address or ())
+    )
     require_new(home, wanted)
-    if isinstance(key, Device):
+    if isinstance(key, SigningDevice):
         key.check()
     base = dagster.parent if dagster is not None and dagster.is_file() else dagster or Path()
     # Rules can be above the project, up to the root of the repository.
@@ -145,16 +147,16 @@ def _free_address(member: str) -> str:
     return f"{LOOPBACK}:{port if bind_problem(LOOPBACK, port) is None else free_ports(1)[0]}"
 
 
-def _create_node(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
+def _create_node(hand: SigningContext, wanted: NodeDirectoryOptions, policy: Path, taxonomy: Path) -> None:
     """Make the home, and found a coalition of one under the rules of a folder."""
     from comity.node.coalition.governance_files import read_policies, read_taxonomy
-    from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
+    from comity.node.maintenance.new_coalition import CoalitionOptions, found_coalition
 
     classes, (source,) = read_taxonomy(taxonomy), read_policies([policy])
     # The steps of today keep their purpose when the policy gets another one.
     purpose = source.policy.purposes[0].name if source.policy.purposes else ""
     classes_held = (classes.classes[0].name,)
-    coalition = NewCoalition(wanted.member, classes, [source], classes_held, consents=False)
+    coalition = CoalitionOptions(wanted.member, classes, [source], classes_held, consents=False)
     home = hand.home
     is_new, folders = home.is_free(), (home.keys, home.tokens, home.path)
     before = {path for folder in folders for path in folder.glob("*")}
@@ -169,7 +171,9 @@ def _create_node(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> N
         raise
 
 
-def _say_made(out: Console, value: dict[str, Any], home: Home, key: Path | Device | None) -> None:
+def _say_made(
+    out: Console, value: dict[str, Any], home: NodeDirectory, key: Path | SigningDevice | None
+) -> None:
     from comity.node.maintenance.service_unit import SYSTEM_UNITS
     from comity.node.node_dir.node_directory import HOME_VARIABLE, ORGANIZATION_KEY
 

@@ -30,8 +30,8 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.coalition.cards import Card
-    from comity.node.node_dir.node_directory import Home
-    from comity.node.run import HomeContents, MakeTransport, Ready
+    from comity.node.node_dir.node_directory import NodeDirectory
+    from comity.node.run import NodeDirectoryContents, NodeReadyInfo, TransportFactory
 
 app = new_app("node", "Create, run, check, and back up a node.")
 
@@ -129,11 +129,11 @@ def init(
     never needs this key, so move the key out of the node directory once you have used it to sign the node's
     certificate.
     """
-    from comity.node.maintenance.new_node_directory import NewHome, make_home
+    from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, make_home
     from comity.node.maintenance.own_address import NONE
 
     hand = hand_of(home, passphrase_file)
-    wanted = NewHome(
+    wanted = NodeDirectoryOptions(
         member=member,
         node=node,
         listen=listen or ("" if address == [NONE] else "127.0.0.1:4001"),
@@ -164,7 +164,7 @@ def init(
     show(value, as_json, lambda out: _say_made(out, hand.home, card, notes))
 
 
-def _say_made(out: Console, home: Home, card: Card, notes: list[str]) -> None:
+def _say_made(out: Console, home: NodeDirectory, card: Card, notes: list[str]) -> None:
     out.print(f"Created the node directory {home.path} for {card.node}.")
     out.print(f"  Public card:  {home.card}")
     out.print(
@@ -237,12 +237,12 @@ def start(
     import trio
 
     from comity.node.run import read_home_contents, run_node
-    from comity.node.telemetry.systemd import Readiness
+    from comity.node.telemetry.systemd import SystemdNotifier
 
     contents = read_home_contents(place)
-    readiness = Readiness.of_environment(os.environ)
+    readiness = SystemdNotifier.of_environment(os.environ)
 
-    def ready(readiness: Ready) -> None:
+    def ready(readiness: NodeReadyInfo) -> None:
         # The objects of the start stay, so Python need look for garbage only among later ones.
         gc.freeze()
         gc.set_threshold(20_000, 20, 20)
@@ -274,7 +274,7 @@ def stop(at: CommonOptions) -> None:
     show_lines({"home": str(hand.home.path), "stopped": was_running}, at.as_json, sentence)
 
 
-def _detach(home: Home, log_file: Path | None, options: list[str], *, as_json: bool) -> None:
+def _detach(home: NodeDirectory, log_file: Path | None, options: list[str], *, as_json: bool) -> None:
     from comity.node.cli.operating.node_detach_and_stop import start_detached
     from comity.node.node_dir.config import read_config
 
@@ -296,7 +296,7 @@ def _say_ready(ready: dict[str, Any], *, as_json: bool) -> None:
         print(f"{ready['node']} is ready: {where}, local API at {ready['socket']}", flush=True)  # noqa: T201
 
 
-def _claim_home(home: Home, addresses: list[str], listen: str | None) -> None:
+def _claim_home(home: NodeDirectory, addresses: list[str], listen: str | None) -> None:
     """Keep the addresses, and show at once that a node is starting: the next imports take a second or two."""
     from comity.node.os_utils.process_lock import hold_process_lock
 
@@ -309,19 +309,19 @@ def _claim_home(home: Home, addresses: list[str], listen: str | None) -> None:
     hold_process_lock(home.process_lock)
 
 
-def transport_for(contents: HomeContents) -> MakeTransport:
+def transport_for(contents: NodeDirectoryContents) -> TransportFactory:
     """Return what connects a node with other members: libp2p. A coalition of one also works without that package."""
-    from comity.gossip.no_peers import NoPeers
+    from comity.gossip.no_peers import NullTransport
     from comity.node.run import libp2p_transport
 
     files = [part.file for part in (contents, *contents.further) if not part.is_past]
     is_alone = all(len(file.in_force) == 1 for file in files)
     if is_alone and importlib.util.find_spec("libp2p") is None:
-        return lambda _house, _handler: NoPeers()
+        return lambda _house, _handler: NullTransport()
     return libp2p_transport
 
 
-def _begin_log(home: Home, file: Path | None) -> None:
+def _begin_log(home: NodeDirectory, file: Path | None) -> None:
     """Send the log to a file, or to the error output, and write its first line. From now on, it may be rotated.
 
     Raises:
@@ -330,13 +330,13 @@ def _begin_log(home: Home, file: Path | None) -> None:
     import structlog
 
     from comity.node.node_dir.config import read_config
-    from comity.node.telemetry.log_lines import RotatedFile, configure_log
+    from comity.node.telemetry.log_lines import LogFileHandler, configure_log
     from comity.node.telemetry.signals import outlast_signals
 
     home.require_private()
     config = read_config(home.config)
     try:
-        to = RotatedFile(file) if file is not None else sys.stderr
+        to = LogFileHandler(file) if file is not None else sys.stderr
     except OSError as exc:
         raise ConfigError(f"Cannot write to the log file {file}: {exc.strerror}") from exc
     configure_log(config.log_level, to, config.log_format)
@@ -345,7 +345,7 @@ def _begin_log(home: Home, file: Path | None) -> None:
     log.info("node_starting", home=str(home.path.absolute()), version=__version__)
 
 
-def _ready_value(readiness: Ready) -> dict[str, object]:
+def _ready_value(readiness: NodeReadyInfo) -> dict[str, object]:
     return {
         "ready": True,
         "address": readiness.addresses[0] if readiness.addresses else "",

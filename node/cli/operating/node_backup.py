@@ -31,8 +31,8 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
 
 if TYPE_CHECKING:
-    from comity.node.maintenance.restores import AfterRestore
-    from comity.node.signing.context import Hand
+    from comity.node.maintenance.restores import RestoreReport
+    from comity.node.signing.context import SigningContext
 
 app = new_app()
 
@@ -150,7 +150,9 @@ def restore(
         _restore(hand, file, organization_key, days=days, as_json=as_json)
 
 
-def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int, as_json: bool) -> None:
+def _restore(
+    hand: SigningContext, file: Path, organization_key: str | None, *, days: int, as_json: bool
+) -> None:
     from comity.node.coalition.epoch_signing import epoch_of
     from comity.node.coalition.memberships import memberships
     from comity.node.maintenance.backup import restoring, unpack_backup
@@ -158,9 +160,9 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
     from comity.node.maintenance.restores import after_restore, note_restore
     from comity.node.node_dir.remembered_devices import remember
     from comity.node.node_dir.restore_history import confirm_command
-    from comity.node.node_dir.signing_devices import Device
+    from comity.node.node_dir.signing_devices import SigningDevice
     from comity.node.node_dir.tokens import make_tokens
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
     if not organization_key:
         raise ConfigError(
@@ -168,13 +170,13 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
             " Specify it with --organization-key FILE."
         )
     key = hand.place(organization_key)
-    if isinstance(key, Device):
+    if isinstance(key, SigningDevice):
         key.check()
     with work("restoring", as_json=as_json) as shown, restoring(hand.home) as new_home:
         manifest = unpack_backup(file, new_home, shown.told)
         make_tokens(new_home)
-        renewed = renew(Hand(new_home, hand.passphrase), key, days=days)
-        if isinstance(key, Device):
+        renewed = renew(SigningContext(new_home, hand.passphrase), key, days=days)
+        if isinstance(key, SigningDevice):
             remember(new_home, key, hand.home)
         note_restore(new_home, manifest.made)
         aftermath = after_restore(new_home)
@@ -208,7 +210,7 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
     show(value, as_json, say)
 
 
-def _confirm(hand: Hand, *, as_json: bool) -> None:
+def _confirm(hand: SigningContext, *, as_json: bool) -> None:
     from comity.node.maintenance.restores import after_restore, confirm
 
     hand.require_made()
@@ -234,7 +236,7 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
     show_lines(value, as_json, line)
 
 
-def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> None:
+def _say_after_restore(out: Console, hand: SigningContext, aftermath: RestoreReport) -> None:
     from comity.node.maintenance.restores import revocation_command
 
     for sentence in aftermath.undone:

@@ -20,8 +20,8 @@ import typer
 from comity.node.cli.terminal.errors import fail
 from comity.node.cli.terminal.output import warn
 from comity.node.client.node_errors import NodeUnreachableError
-from comity.node.client.problems import Refused
-from comity.node.node_dir.node_directory import Home
+from comity.node.client.problems import RequestRefusedError
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.os_utils.process_lock import has_process, listening_process
 from comity.protocol.errors import ConfigError
 
@@ -31,7 +31,7 @@ STOP_S: Final = 60.0
 """The timeout of `comity node stop`. A node ends after its current commit."""
 
 
-def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) -> dict[str, Any]:
+def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_json: bool) -> dict[str, Any]:
     """Run `comity node start` in a session of its own, and return its line when the node is ready.
 
     If the start fails, this command ends with the same error and status. Ctrl-C ends the start, too.
@@ -67,7 +67,7 @@ def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) 
             hint=(f"For details, see the log: {log}"),
         )
     error = line["error"]
-    refusal = Refused(error["code"], error["message"], hint=error["hint"])
+    refusal = RequestRefusedError(error["code"], error["message"], hint=error["hint"])
     try:
         fail(refusal, as_json=as_json)
     except typer.Exit:
@@ -117,7 +117,7 @@ def _await_json_line(process: subprocess.Popen[bytes], output: int) -> dict[str,
         time.sleep(LOOK_EVERY_S)
 
 
-def stop_node(home: Home) -> bool:
+def stop_node(home: NodeDirectory) -> bool:
     """End the node of a home, and wait. Return whether one ran.
 
     The system names the process behind the home's socket. An id in a file could be another process's by now.
@@ -145,7 +145,7 @@ def stop_node(home: Home) -> bool:
     return was_running
 
 
-def _signal_listener(home: Home) -> int | None:
+def _signal_listener(home: NodeDirectory) -> int | None:
     """Send SIGTERM to the node, and return its process id; None while it starts or ends."""
     pid = listening_process(home.socket)
     if pid is None:

@@ -11,7 +11,7 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import counted
-from comity.node.cli.terminal.invocation import Verbatim, local_home
+from comity.node.cli.terminal.invocation import VerbatimText, local_home
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show
 from comity.node.clock import SystemClock
@@ -48,7 +48,7 @@ def _say(out: Console, findings: list[DoctorFinding]) -> None:
         about = f" {finding.about}:" if finding.about else ""
         out.print(f"{_MARKS[finding.verdict]}  {finding.check}:{about} {finding.sentence}")
         if finding.command and finding.verdict != "ok":
-            out.print(Verbatim(f"             {finding.command}"))
+            out.print(VerbatimText(f"             {finding.command}"))
     verdicts: list[str] = [finding.verdict for finding in findings]
     errors, warnings = (
         counted(verdicts.count("wrong"), "error"),

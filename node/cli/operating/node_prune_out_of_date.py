@@ -14,11 +14,11 @@ from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show_lines, table
 from comity.node.cli.terminal.progress import work
 from comity.node.client import NodeClient
-from comity.node.client.governance_schemas import OldVersion
+from comity.node.client.governance_schemas import OutOfDateVersion
 from comity.node.messages.version_states import NOT_REACHED
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.duckdb.deletion import OldTables, delete_tables, old_tables
-from comity.steps.storage.files.deletion import Key, OldFiles, key_of, old_files
+from comity.steps.storage.duckdb.deletion import OutOfDateTables, delete_tables, old_tables
+from comity.steps.storage.files.deletion import OutOfDateFiles, VersionKey, key_of, old_files
 
 _IN_DUCKDB: Final = "application/vnd.comity.table.v"
 _NO_FILE: Final = "application/vnd.comity."
@@ -71,8 +71,8 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
 
 
 def _find_out_of_date(
-    store: Path, client: NodeClient, old: Mapping[Key, OldVersion]
-) -> Sequence[OldFiles | OldTables]:
+    store: Path, client: NodeClient, old: Mapping[VersionKey, OutOfDateVersion]
+) -> Sequence[OutOfDateFiles | OutOfDateTables]:
     if not store.is_dir():
         return old_tables(store, {key: old[key] for key in old if old[key].media_type.startswith(_IN_DUCKDB)})
     waiting = {
@@ -84,11 +84,13 @@ def _find_out_of_date(
 
 
 def _delete(
-    client: NodeClient, due: Sequence[OldFiles | OldTables], progress: Callable[[str, int, int], object]
+    client: NodeClient,
+    due: Sequence[OutOfDateFiles | OutOfDateTables],
+    progress: Callable[[str, int, int], object],
 ) -> int:
-    deleted = delete_tables(client, [version for version in due if isinstance(version, OldTables)])
+    deleted = delete_tables(client, [version for version in due if isinstance(version, OutOfDateTables)])
     for done, version in enumerate(due):
-        if isinstance(version, OldFiles):
+        if isinstance(version, OutOfDateFiles):
             progress("deleting files", done, len(due))
             deleted += version.delete(client)
     return deleted

@@ -16,7 +16,7 @@ from comity.node.cli.terminal.last_step import newest_lineage, same_step
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
-from comity.node.client import NodeClient, PermittedOutput, TermForm
+from comity.node.client import CodedReason, NodeClient, PermittedOutput
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.messages.reason_text import with_columns_as_written
 from comity.node.signing.step_options import StepOptions, step_form
@@ -25,15 +25,15 @@ from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, WITH
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
 from comity.steps.lakes.delta_history import DeltaHistory
-from comity.steps.lakes.history import History, without_partition_values
+from comity.steps.lakes.history import TableHistory, without_partition_values
 from comity.steps.lakes.iceberg_history import IcebergHistory
-from comity.steps.lakes.searching import Search
+from comity.steps.lakes.searching import WithheldDataSearch
 from comity.steps.storage.interfaces import LAKE_TABLE
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
-    from comity.node.client.explanation_responses import ReasonIntent
-    from comity.node.client.version_responses import MadeVersion
+    from comity.node.client.explanation_responses import ExplainedIntent
+    from comity.node.client.version_responses import LineageVersion
 
 _RECORD_IT: Final = (
     "record the table's current state by running `comity adopt` or appending an empty table with"
@@ -44,7 +44,7 @@ _RECORD_IT: Final = (
 def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, yes: bool) -> None:
     """Say what can go, ask, delete it, and search the rest."""
 
-    def opened() -> History:
+    def opened() -> TableHistory:
         return IcebergHistory(catalog, name) if catalog else DeltaHistory(name)
 
     versions = newest_lineage(at.hand().reader(), asset)
@@ -88,7 +88,7 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
         if removes:
             old, history = history.remove(shown.told), opened()
         withheld = list(map(column_as_written, _beyond_permit(versions[0]) if versions else ()))
-        search = Search(history, permits, withheld, frozenset(() if removes else old))
+        search = WithheldDataSearch(history, permits, withheld, frozenset(() if removes else old))
         findings, elsewhere = search.findings(shown.told), [*outside, *history.elsewhere()]
     codes = {term.code for permitted in permits for term in permitted.obligations}
     value |= {
@@ -106,12 +106,12 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
         raise typer.Exit(NEGATIVE)
 
 
-def _beyond_permit(version: MadeVersion) -> list[str]:
+def _beyond_permit(version: LineageVersion) -> list[str]:
     """The columns that a version must not have. Older files may have one that its own step did not return."""
     return [*version.get("columns_withheld", ()), *version.get("columns_not_allowed", ())]
 
 
-def _withheld_copies(client: NodeClient, asset: str, versions: list[MadeVersion]) -> list[str]:
+def _withheld_copies(client: NodeClient, asset: str, versions: list[LineageVersion]) -> list[str]:
     """The copies of columns that the asset's recent permits withhold. Their step may have got no record."""
     partition = versions[0]["partition"] if versions else ""
     slot = f"{asset}@{partition}" if partition else asset
@@ -127,7 +127,7 @@ def _withheld_copies(client: NodeClient, asset: str, versions: list[MadeVersion]
     ]
 
 
-def _withholds(intent: ReasonIntent, asset: str, column: str) -> bool:
+def _withholds(intent: ExplainedIntent, asset: str, column: str) -> bool:
     if intent["classes_withheld"]:
         return True
     outputs = intent["decision"]["outputs"] if intent["decision"] else ()
@@ -135,7 +135,7 @@ def _withholds(intent: ReasonIntent, asset: str, column: str) -> bool:
     return any(column not in columns for columns in lists if columns)
 
 
-def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list[PermittedOutput]:
+def _permits(at: CommonOptions, asset: str, versions: list[LineageVersion]) -> list[PermittedOutput]:
     """The permit that the asset would get now, and that of its newest version."""
     form = step_form(None, StepOptions((asset,)))
     if versions:
@@ -158,7 +158,7 @@ def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list
         withheld = _beyond_permit(version) if permits else []
         keys = "".join(column_key(name).hex() for name in withheld)
         terms = [
-            TermForm(term["code"], with_columns_as_written(term["parameters"]))
+            CodedReason(term["code"], with_columns_as_written(term["parameters"]))
             for term in version.get("obligations", [])
             if term["code"] != WITHOUT_CLASS
         ]
@@ -171,7 +171,7 @@ def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list
     return permits
 
 
-def _is_recorded(history: History, versions: list[MadeVersion]) -> bool | None:
+def _is_recorded(history: TableHistory, versions: list[LineageVersion]) -> bool | None:
     """Whether the table is the newest version; None if no record hashes the files of the whole table."""
     if not versions or versions[0]["partition"]:
         return None

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from comity.node.client.responses import (
         CoalitionStatuses,
         LogStatus,
+        MemberMisbehavior,
         MemberStatus,
-        Misbehaviour,
         NodeStatus,
     )
 
@@ -310,7 +310,7 @@ def _say_log(out: Console, log: LogStatus) -> None:
         out.print(f"Witnesses that are not cosigning the log: {', '.join(failing)}.")
 
 
-def _say_misbehaviour(out: Console, member: str, misbehaviour: Misbehaviour, *, counted: bool) -> None:
+def _say_misbehaviour(out: Console, member: str, misbehaviour: MemberMisbehavior, *, counted: bool) -> None:
     proofs = misbehaviour["proofs"]
     rules = ", ".join(sorted({proof["rule"] for proof in proofs}))
     held = (

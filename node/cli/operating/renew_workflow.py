@@ -11,20 +11,20 @@ from typing import Any, Final, Literal
 
 import typer
 
-from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.authoring import SigningIdentity
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
 from comity.node.cli.terminal.formatting import counted, minute
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.client import NodeError, NodeNotRunningError
-from comity.node.client.expiry_schemas import RENEWAL_S, Ending
+from comity.node.client.expiry_schemas import RENEWAL_S, ExpiringItem
 from comity.node.coalition.expiry_messages import renewal_command
 from comity.node.maintenance import expiry_renewal
 from comity.node.maintenance.key_renewal import author_in
 from comity.node.messages.escaping import word
 from comity.node.node_dir.expiry_dismissals import note_let_end
-from comity.node.node_dir.node_directory import Home
-from comity.node.signing.context import Hand, is_id, is_prefix, now
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.signing.context import SigningContext, is_id, is_prefix, now
 from comity.node.signing.counterparts import hands_of
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
 from comity.protocol.serialization.envelope import SignedRecord
@@ -34,12 +34,12 @@ ALL: Final = "all"
 
 
 @dataclass(slots=True)
-class _Row:
+class _RenewalRow:
     """An ending, with the home for its coalition, and what the command does with it."""
 
-    hand: Hand
+    hand: SigningContext
     coalition: str
-    ending: Ending
+    ending: ExpiringItem
     action: Literal["renew", "let end", "none"] = "none"
     is_done: bool = False
     until: int = 0
@@ -87,14 +87,16 @@ def renew_endings(
         raise typer.Exit(NEGATIVE)
 
 
-def _all_endings(hand: Hand, hands: Sequence[Hand]) -> tuple[list[_Row], bool, list[str]]:
+def _all_endings(
+    hand: SigningContext, hands: Sequence[SigningContext]
+) -> tuple[list[_RenewalRow], bool, list[str]]:
     """The endings in some coalitions, whether the node runs, and a sentence for each coalition that gave none."""
-    rows, failures = list[_Row](), list[str]()
+    rows, failures = list[_RenewalRow](), list[str]()
     hand.await_start()
     for within in hands:
         name = within.coalition().name
         try:
-            rows += (_Row(within, name, ending) for ending in within.reader().endings())
+            rows += (_RenewalRow(within, name, ending) for ending in within.reader().endings())
         except NodeNotRunningError:
             return _of_stopped_node(hand.home, hands)
         except NodeError as exc:
@@ -105,11 +107,13 @@ def _all_endings(hand: Hand, hands: Sequence[Hand]) -> tuple[list[_Row], bool, l
     return rows, True, failures
 
 
-def _of_stopped_node(home: Home, hands: Sequence[Hand]) -> tuple[list[_Row], bool, list[str]]:
+def _of_stopped_node(
+    home: NodeDirectory, hands: Sequence[SigningContext]
+) -> tuple[list[_RenewalRow], bool, list[str]]:
     from comity.node.coalition.expiring_items import own_endings
     from comity.node.offline_signing import stopped_node
 
-    rows, failures = list[_Row](), list[str]()
+    rows, failures = list[_RenewalRow](), list[str]()
     with stopped_node(home) as opened:
         cores = {core.coalition: core for core in opened.values()}
         for within in hands:
@@ -117,11 +121,11 @@ def _of_stopped_node(home: Home, hands: Sequence[Hand]) -> tuple[list[_Row], boo
             if core is None:
                 failures.append(f"Could not open coalition {name}. Run `comity node doctor` to find out why.")
             else:
-                rows += (_Row(within, name, ending) for ending in own_endings(core, for_renewal=True))
+                rows += (_RenewalRow(within, name, ending) for ending in own_endings(core, for_renewal=True))
     return rows, False, failures
 
 
-def _named(known: Sequence[_Row], name: str) -> list[_Row]:
+def _named(known: Sequence[_RenewalRow], name: str) -> list[_RenewalRow]:
     """The rows with an id or a name. A name means the things that are due, if any of them is."""
     if name == ALL:
         return [row for row in known if row.is_due]
@@ -146,14 +150,14 @@ def _named(known: Sequence[_Row], name: str) -> list[_Row]:
     return rows
 
 
-def _renew(at: SigningOptions, rows: Sequence[_Row], key: Path | None, *, is_running: bool) -> None:
-    by_hand = defaultdict[Hand, list[_Row]](list)
+def _renew(at: SigningOptions, rows: Sequence[_RenewalRow], key: Path | None, *, is_running: bool) -> None:
+    by_hand = defaultdict[SigningContext, list[_RenewalRow]](list)
     for row in rows:
         row.problem = row.ending.obstacle
         if not row.problem and row.ending.needs_key == "organization":
             by_hand[row.hand].append(row)
-    signed: list[tuple[Hand, list[tuple[Ending, SignedRecord, int]]]] = []
-    author: Author | None = None
+    signed: list[tuple[SigningContext, list[tuple[ExpiringItem, SignedRecord, int]]]] = []
+    author: SigningIdentity | None = None
     for hand, own in by_hand.items():
         author = author or hand.organization(at.organization_key, hand.coalition_id())
         with _noting_problem(own):
@@ -171,7 +175,7 @@ def _renew(at: SigningOptions, rows: Sequence[_Row], key: Path | None, *, is_run
             _renew_without_organization(row, key, is_running=is_running)
 
 
-def _renew_without_organization(row: _Row, key: Path | None, *, is_running: bool) -> None:
+def _renew_without_organization(row: _RenewalRow, key: Path | None, *, is_running: bool) -> None:
     if row.ending.kind == "token":
         row.until = expiry_renewal.renew_token(row.hand, row.ending)
     elif not is_running:
@@ -187,7 +191,7 @@ def _renew_without_organization(row: _Row, key: Path | None, *, is_running: bool
 
 
 @contextmanager
-def _noting_problem(rows: Sequence[_Row]) -> Generator[None]:
+def _noting_problem(rows: Sequence[_RenewalRow]) -> Generator[None]:
     """Note an error as the problem of some rows. A failure of the device ends the command."""
     try:
         yield
@@ -198,7 +202,7 @@ def _noting_problem(rows: Sequence[_Row]) -> Generator[None]:
             row.problem = str(exc)
 
 
-def _plain(row: _Row) -> dict[str, Any]:
+def _plain(row: _RenewalRow) -> dict[str, Any]:
     ending = row.ending
     named = {
         "id": ending.id,
@@ -211,7 +215,7 @@ def _plain(row: _Row) -> dict[str, Any]:
     return named | {"action": row.action} | done | {"problem": row.problem or ending.obstacle}
 
 
-def _say_plan(out: Console, rows: Sequence[_Row], known: Sequence[_Row]) -> None:
+def _say_plan(out: Console, rows: Sequence[_RenewalRow], known: Sequence[_RenewalRow]) -> None:
     later = min(
         (row.ending for row in known if row.ending.is_noticed), key=lambda ending: ending.ends, default=None
     )
@@ -243,7 +247,7 @@ def _say_plan(out: Console, rows: Sequence[_Row], known: Sequence[_Row]) -> None
         )
 
 
-def _say_result(out: Console, rows: Sequence[_Row], *, has_acted: bool, is_running: bool) -> None:
+def _say_result(out: Console, rows: Sequence[_RenewalRow], *, has_acted: bool, is_running: bool) -> None:
     for row in sorted(rows, key=lambda row: not row.is_done):
         ending = row.ending
         what = f"{ending.what} in {row.coalition}" if ending.coalition else ending.what

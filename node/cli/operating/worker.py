@@ -16,7 +16,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
 app = new_app("worker", "Manage tokens that let workers run governed steps on other hosts or as other users.")
 
@@ -120,7 +120,7 @@ def issue(
     show_lines(value, at.as_json, *lines)
 
 
-def _patterns(hand: Hand, typed: list[str]) -> tuple[tuple[str, ...], list[str]]:
+def _patterns(hand: SigningContext, typed: list[str]) -> tuple[tuple[str, ...], list[str]]:
     """Return whole patterns of assets, and the printed warnings about those that no policy knows."""
     from comity.node.signing.known_names import known_names
 

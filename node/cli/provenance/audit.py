@@ -15,7 +15,7 @@ from comity.node.cli.terminal.formatting import counted
 from comity.node.cli.terminal.options import CommonOptions, flag, option
 from comity.node.cli.terminal.output import Console, show, warn
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.time_options import Since, Until, period_of
+from comity.node.cli.terminal.time_options import SinceOption, UntilOption, period_of
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import pattern_matches
@@ -23,17 +23,17 @@ from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.audit.continuity import EarlierReport
-    from comity.node.audit.log_verdict import Verdict
-    from comity.node.audit.past_governance import PastGovernance
-    from comity.node.audit.row_filter import Question
-    from comity.node.audit.row_writing import Writer
-    from comity.node.store.history import History
+    from comity.node.audit.log_verdict import LogVerdict
+    from comity.node.audit.past_governance import GovernanceHistory
+    from comity.node.audit.row_filter import ReportQuery
+    from comity.node.audit.row_writing import ReportWriter
+    from comity.node.store.history import HistoryReader
 
 app = new_app()
-Names = Annotated[
+NamesOption = Annotated[
     bool, flag("--names", "Include people's names. By default, each person is identified by a number.")
 ]
-After = Annotated[
+AfterOption = Annotated[
     Path | None,
     option(
         "REPORT",
@@ -41,10 +41,10 @@ After = Annotated[
         " --since, the new report starts where the earlier one ended.",
     ),
 ]
-Several = list[str] | None
+RepeatedValues = list[str] | None
 
 PersonOption = Annotated[
-    Several,
+    RepeatedValues,
     option(
         "NAME",
         "Only include activity in which this person requested, delegated, approved, declined, reviewed,"
@@ -52,7 +52,7 @@ PersonOption = Annotated[
     ),
 ]
 TemplateOption = Annotated[
-    Several,
+    RepeatedValues,
     option(
         "NAME",
         "Add a section that maps one regulation's requirements to the relevant records, such as gdpr-30"
@@ -60,14 +60,14 @@ TemplateOption = Annotated[
     ),
 ]
 PartnerOption = Annotated[
-    Several,
+    RepeatedValues,
     option(
         "DOMAIN",
         "Only include activity in which this member made the request, owns the data, or received a copy.",
     ),
 ]
 DataClassOption = Annotated[
-    Several,
+    RepeatedValues,
     option(
         "CLASS", "Only include activity that read or wrote an asset or column with this class.", "--class"
     ),
@@ -88,27 +88,28 @@ DataClassOption = Annotated[
 def audit(
     at: CommonOptions,
     out: Annotated[Path, option("DIR", "New directory to write the report to.", "--out")],
-    since: Since = "",
-    until: Until = "",
+    since: SinceOption = "",
+    until: UntilOption = "",
     data_class: DataClassOption = None,
     asset: Annotated[
-        Several, option("PATTERN", "Only include activity that wrote, read, or copied matching assets.")
+        RepeatedValues,
+        option("PATTERN", "Only include activity that wrote, read, or copied matching assets."),
     ] = None,
-    purpose: Annotated[Several, option("NAME", "Only include requests made for this purpose.")] = None,
+    purpose: Annotated[RepeatedValues, option("NAME", "Only include requests made for this purpose.")] = None,
     person: PersonOption = None,
     agent: Annotated[
-        Several, option("NAME", "Only include requests made by this agent, such as agent/a1.")
+        RepeatedValues, option("NAME", "Only include requests made by this agent, such as agent/a1.")
     ] = None,
     partner: PartnerOption = None,
     outcome: Annotated[
-        Several,
+        RepeatedValues,
         option(
             "OUTCOME", "Only include this outcome, such as restrict, refuse, approved, declined, or copied."
         ),
     ] = None,
     template: TemplateOption = None,
-    after: After = None,
-    names: Names = False,
+    after: AfterOption = None,
+    names: NamesOption = False,
     no_bundles: Annotated[
         bool, flag("--no-bundles", "Omit the lineage bundles (proofs), which contain people's names.")
     ] = False,
@@ -123,7 +124,7 @@ def audit(
     """
     from comity.node.audit import report_context
     from comity.node.audit.continuity import earlier_report
-    from comity.node.audit.row_filter import Question
+    from comity.node.audit.row_filter import ReportQuery
     from comity.protocol.serialization.toml_values import date_of
 
     hand, names = at.hand(), names or bool(person)
@@ -133,7 +134,7 @@ def audit(
             # Records of its last second may have come after that report.
             since = date_of(min(earlier.audit.question.before, earlier.audit.made))
         begin, end = period_of(since, until, now)
-        question = Question(
+        question = ReportQuery(
             since=begin,
             before=end,
             classes=tuple(data_class or ()),
@@ -156,25 +157,27 @@ def audit(
 
 
 def _report(
-    at: CommonOptions, out: Path, question: Question, earlier: EarlierReport | None, *, with_bundles: bool
-) -> tuple[Writer, Verdict]:
+    at: CommonOptions, out: Path, question: ReportQuery, earlier: EarlierReport | None, *, with_bundles: bool
+) -> tuple[ReportWriter, LogVerdict]:
     from comity.node.audit.log_writing import LogWriter
     from comity.node.audit.report_context import cosigned_until, sources
-    from comity.node.audit.row_writing import Writer
+    from comity.node.audit.row_writing import ReportWriter
     from comity.node.audit.signed_folder import new_folder
-    from comity.node.audit.statement import FORM, Audit
-    from comity.node.audit.store_gaps import Coverage
+    from comity.node.audit.statement import FORM, ReportStatement
+    from comity.node.audit.store_gaps import StoreCoverage
 
     hand = at.hand()
     with work("requesting witness signatures", as_json=at.as_json):
         asked = cosigned_until(hand, question.before)
     with sources(hand, names=question.names) as source:
         with new_folder(out) as folder, work("reading records", as_json=at.as_json) as shown:
-            report = Audit(v=FORM, claim="audit", **source.heading(), question=question, coverage=Coverage())
+            report = ReportStatement(
+                v=FORM, claim="audit", **source.heading(), question=question, coverage=StoreCoverage()
+            )
             log = LogWriter(source, report, earlier, shown.told)
             source.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
             log.write(folder, asked, with_headers=with_bundles)
-            writer = Writer(folder, report, source.store, source.past, source.bundler)
+            writer = ReportWriter(folder, report, source.store, source.past, source.bundler)
             writer.write(log.scan.matters(), shown.told, with_bundles=with_bundles)
             verdict = writer.conclude(shown.told)
             source.sign(folder, report)
@@ -182,7 +185,7 @@ def _report(
     return writer, verdict
 
 
-def _say_written(out: Path, writer: Writer, verdict: Verdict, *, as_json: bool) -> None:
+def _say_written(out: Path, writer: ReportWriter, verdict: LogVerdict, *, as_json: bool) -> None:
     from comity.node.audit.headline import headline_of
     from comity.node.audit.statement import PAGE
 
@@ -216,7 +219,7 @@ def _say_written(out: Path, writer: Writer, verdict: Verdict, *, as_json: bool) 
     show({**value, "totals": report.totals, **findings}, as_json, say)
 
 
-def _require_known_template_and_outcomes(question: Question) -> None:
+def _require_known_template_and_outcomes(question: ReportQuery) -> None:
     from comity.node.audit.rows import OUTCOMES
     from comity.node.audit.templates import templates
 
@@ -230,7 +233,7 @@ def _require_known_template_and_outcomes(question: Question) -> None:
         )
 
 
-def _unknown_names(question: Question, past: PastGovernance, store: History) -> list[str]:
+def _unknown_names(question: ReportQuery, past: GovernanceHistory, store: HistoryReader) -> list[str]:
     """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
     from comity.node.audit.row_filter import is_named
 

@@ -30,8 +30,8 @@ from comity.node.messages.vouchers import vouched_sentence
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.client.version_responses import Lineage, MadeVersion, PartitionList
-    from comity.node.signing.context import Hand
+    from comity.node.client.version_responses import Lineage, LineageVersion, PartitionList
+    from comity.node.signing.context import SigningContext
     from comity.protocol.exchange.bundle import Bundle
 
 _FETCHES: Final = "collecting records from this node and other members"
@@ -49,7 +49,7 @@ LEFT_OUT_MAX: Final = 20
 """Versions without a statement that are named to people. `--json` lists all."""
 
 
-class Format(StrEnum):
+class ExportFormat(StrEnum):
     BUNDLE = "bundle"
     DSSE = "dsse"
     IN_TOTO = "in-toto"
@@ -76,13 +76,13 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
     has several partitions and you don't specify one, the command lists the partitions instead. If you use a
     filter such as --asset or --limit, the command lists the matching versions in a table, newest first.
     """
-    from comity.node.client.list_filters import Listed, Selection
+    from comity.node.client.list_filters import ListFilter, ListPage
 
     chosen = selection_of(at)
     with work(_FETCHES, as_json=at.as_json):
         answer = at.hand().reader().lineage(name, partition, chosen)
     if "target" not in answer:
-        if chosen != Selection():
+        if chosen != ListFilter():
             warn(
                 [
                     (
@@ -93,11 +93,11 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
                 strict=False,
             )
         show(answer, at.as_json, lambda out: _say_partitions(out, answer))
-    elif chosen == Selection():
+    elif chosen == ListFilter():
         show(answer, at.as_json, lambda out: say_lineage(out, answer))
     else:
         show(answer, at.as_json, lambda out: _say_chosen(out, answer))
-        say_left_out(Listed(answer["actuations"], answer["next"], answer["left_out"]), at)
+        say_left_out(ListPage(answer["actuations"], answer["next"], answer["left_out"]), at)
 
 
 def _say_chosen(out: Console, lineage: Lineage) -> None:
@@ -177,7 +177,7 @@ def say_lineage(out: Console, lineage: Lineage) -> None:
         out.print(f"Not shown: {counted(lineage['left_out'], 'version')} further upstream.")
 
 
-def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
+def _say_version(out: Console, version: LineageVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
     from comity.node.messages.pooled import PADDED
     from comity.protocol.bodies.engine_media_types import not_allowed, withheld_in_words
@@ -238,7 +238,7 @@ def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
     _say_wrong(out, version, f"{indent}  ")
 
 
-def _say_wrong(out: Console, version: MadeVersion, indent: str) -> None:
+def _say_wrong(out: Console, version: LineageVersion, indent: str) -> None:
     if version.get("against"):
         out.print(
             f"{indent}{version_state(version['state'])}: must not be used ({', '.join(version['against'])})"
@@ -247,7 +247,7 @@ def _say_wrong(out: Console, version: MadeVersion, indent: str) -> None:
         out.print(f"{indent}tainted: {mark['message']}")
 
 
-def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
+def _say_far(out: Console, far: list[LineageVersion], near: int) -> None:
     """Print how many distant versions each asset has, and those with problems."""
     out.print(
         f"Showing the nearest {near} versions. To list the {len(far)} further upstream, use --limit. Counts"
@@ -288,13 +288,13 @@ def export(
     partition: VersionPartitionOption = None,
     force: ForceOption = False,
     form: Annotated[
-        Format,
+        ExportFormat,
         option(
             "FORMAT",
             "Output format. Use `bundle` for `comity verify`. The other formats are for third-party tools.",
             "--format",
         ),
-    ] = Format.BUNDLE,
+    ] = ExportFormat.BUNDLE,
 ) -> None:
     """Export a bundle that anyone can use to verify an asset's lineage offline.
 
@@ -317,7 +317,7 @@ def export(
     with work(_FETCHES, as_json=at.as_json):
         data = hand.reader().bundle(name, partition)
     bundle = decode_bundle(data)
-    if form is not Format.BUNDLE:
+    if form is not ExportFormat.BUNDLE:
         _export_as(form, bundle, hand, out, force=force, as_json=at.as_json)
         return
     write_file(out, data, mode=PUBLIC, replace=force)
@@ -346,7 +346,9 @@ def export(
     show(value, at.as_json, say)
 
 
-def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bool, as_json: bool) -> None:
+def _export_as(
+    form: ExportFormat, bundle: Bundle, hand: SigningContext, out: Path, *, force: bool, as_json: bool
+) -> None:
     """Write one JSON value on each line of a file, and say what was written.
 
     Raises:
@@ -360,7 +362,7 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
     lines: list[Any]
     keys: list[dict[str, str]] = []
     left_out: list[dict[str, str]] = []
-    if form is Format.IN_TOTO:
+    if form is ExportFormat.IN_TOTO:
         key, member = load_key(hand.home.key(NODE_KEY)), hand.config().member
         lines, left_out = in_toto.statements(bundle, member, key)
         if not lines:
@@ -370,7 +372,7 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
             )
         keys = [dsse.described_key(key.public, member, "node_certificate")]
         written = counted(len(lines), "signed statement")
-    elif form is Format.DSSE:
+    elif form is ExportFormat.DSSE:
         lines, keys = dsse.envelopes(bundle), dsse.public_keys(bundle)
         written = counted(len(lines), "envelope")
     else:
@@ -380,7 +382,7 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
 
     def say(console: Console) -> None:
         console.print(f"Wrote {out}: {written}.")
-        if form is Format.IN_TOTO:
+        if form is ExportFormat.IN_TOTO:
             for entry in keys:
                 console.print(f"Public key (Ed25519): {entry['public']}", f"Key ID: {entry['id']}")
         for entry in left_out[:LEFT_OUT_MAX]:
@@ -413,10 +415,10 @@ def carry(
     verify it with the old coalition's roots file.
     """
     from comity.node.maintenance.foreign_lineage import lineage_notes
-    from comity.node.node_dir.node_directory import Home
+    from comity.node.node_dir.node_directory import NodeDirectory
 
     hand = at.hand()
-    notes = lineage_notes(hand, Home(old), at.organization_key)
+    notes = lineage_notes(hand, NodeDirectory(old), at.organization_key)
     client = hand.operator()
     for note in notes:
         client.submit_record(note.encoded())
@@ -426,13 +428,13 @@ def carry(
 
 
 def _target_of(bundle: Bundle) -> str:
-    from comity.protocol.bodies.execution import Actuation
+    from comity.protocol.bodies.execution import MaterializationRecord
     from comity.protocol.serialization.body_decoding import decode_body
 
     targets = (record for record in bundle.records if record.id in bundle.targets)
     target = min(targets, key=lambda record: record.header.kind == "node_certificate")
     body = decode_body(target)
-    if isinstance(body, Actuation):
+    if isinstance(body, MaterializationRecord):
         partition = f" partition {named(body.partition)}" if body.partition else ""
         return f"{body.asset}{partition}, generation {body.generation}"
     return f"{target.header.kind} {short(target.id.hex())}"

@@ -10,11 +10,11 @@ from comity.node.cli.terminal.formatting import counted, when
 from comity.node.cli.terminal.output import Console
 
 if TYPE_CHECKING:
-    from comity.attestation.bundles.offline import Report
+    from comity.attestation.bundles.offline import BundleReport
     from comity.node.audit.headline import Headline
-    from comity.node.audit.log_verdict import Verdict
-    from comity.node.audit.statement import Audit
-    from comity.node.audit.store_gaps import Coverage
+    from comity.node.audit.log_verdict import LogVerdict
+    from comity.node.audit.statement import ReportStatement
+    from comity.node.audit.store_gaps import StoreCoverage
 
 SAID_MAX: Final = 20
 """Findings that are printed. The page and `--json` have more."""
@@ -31,11 +31,11 @@ def rows_in_words(totals: dict[str, int]) -> str:
     return counted(sum(totals.values()), "row") + (f" ({counts})" if counts else "")
 
 
-def coverage_value(coverage: Coverage) -> dict[str, Any]:
+def coverage_value(coverage: StoreCoverage) -> dict[str, Any]:
     return {"complete": coverage.is_complete, **msgspec.structs.asdict(coverage)}
 
 
-def say_verdict(out: Console, audit: Audit, verdict: Verdict, headline: Headline) -> None:
+def say_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> None:
     """Print the headline with its reasons, the period, the timeline, and what the report proves."""
     from comity.node.audit.headline import (
         attributed,
@@ -68,7 +68,9 @@ def say_verdict(out: Console, audit: Audit, verdict: Verdict, headline: Headline
             out.print(f"  ... and {len(lines) - SAID_MAX} more. See the HTML page, or use --json.")
 
 
-def say_coverage(out: Console, audit: Audit, verdict: Verdict | None, *, indent: str = "") -> None:
+def say_coverage(
+    out: Console, audit: ReportStatement, verdict: LogVerdict | None, *, indent: str = ""
+) -> None:
     """Print the node's word, except for the part that a verdict has stated or corrected."""
     coverage = verdict.coverage if verdict else audit.coverage
     if verdict is None or not (coverage.missing_count or verdict.has_losses):
@@ -80,7 +82,7 @@ def say_coverage(out: Console, audit: Audit, verdict: Verdict | None, *, indent:
         out.print(f"  {member}: {why}.")
 
 
-def say_members_changed(out: Console, report: Report) -> None:
+def say_members_changed(out: Console, report: BundleReport) -> None:
     for change in report.members_changed:
         changes = {"joined": change.joined, "left": change.left, "changed keys": change.new_keys}
         summary = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)

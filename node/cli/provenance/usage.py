@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from comity.node.cli.provenance.audit import Names
+from comity.node.cli.provenance.audit import NamesOption
 from comity.node.cli.provenance.report_output import SAID_MAX
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
@@ -16,7 +16,7 @@ from comity.node.cli.terminal.formatting import counted, short
 from comity.node.cli.terminal.options import CommonOptions, option
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.time_options import Since, Until, period_of
+from comity.node.cli.terminal.time_options import SinceOption, UntilOption, period_of
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
@@ -35,8 +35,8 @@ app = new_app()
 )
 def usage(
     at: CommonOptions,
-    since: Since = "",
-    until: Until = "",
+    since: SinceOption = "",
+    until: UntilOption = "",
     out: Annotated[
         Path | None, option("DIR", "Also write a signed usage statement to this new directory.", "--out")
     ] = None,
@@ -44,7 +44,7 @@ def usage(
         Path | None,
         option("DIR", "Directory containing a usage statement to compare with this node's records."),
     ] = None,
-    names: Names = False,
+    names: NamesOption = False,
 ) -> None:
     """Count governed materializations, or check a partner's usage statement.
 
@@ -62,7 +62,7 @@ def usage(
     """
     from comity.node.audit.report_context import sources
     from comity.node.audit.signed_folder import new_folder
-    from comity.node.audit.usage import Usage, lines_of, write_lines
+    from comity.node.audit.usage import UsageStatement, lines_of, write_lines
 
     if compare is not None:
         if since or until or out is not None:
@@ -78,7 +78,9 @@ def usage(
         if out is not None:
             with new_folder(out) as folder:
                 write_lines(folder, lines)
-                source.sign(folder, Usage(claim="usage", **source.heading(), since=begin, before=end))
+                source.sign(
+                    folder, UsageStatement(claim="usage", **source.heading(), since=begin, before=end)
+                )
 
     def say(console: Console) -> None:
         cells = (
@@ -109,7 +111,7 @@ def _compare(at: CommonOptions, folder: Path) -> None:
     from comity.attestation.bundles.roots import Roots
     from comity.node.audit.report_context import sources
     from comity.node.audit.signed_folder import STATEMENT, decoded, verified_statement
-    from comity.node.audit.usage import Usage, disputes, read_lines
+    from comity.node.audit.usage import UsageStatement, disputes, read_lines
 
     with sources(at.hand(), names=False) as source, work("comparing", as_json=at.as_json):
         # The statement may be older than the newest epoch.
@@ -120,7 +122,7 @@ def _compare(at: CommonOptions, folder: Path) -> None:
                 f"{folder} is an audit report, not a usage statement. Check it with `comity verify` instead."
             )
         lines = read_lines(folder, statement)
-        claim = decoded((folder / STATEMENT).read_bytes(), Usage, STATEMENT)
+        claim = decoded((folder / STATEMENT).read_bytes(), UsageStatement, STATEMENT)
         disputed, requested = disputes(source.store, source.past, claim, lines)
     total = sum(line.materializations for line in lines)
 

@@ -15,7 +15,7 @@ from comity.node.client.problems import first_of
 from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.version_responses import AssetsMade, AssetUse, AssetUses, PartnerCopy
+    from comity.node.client.version_responses import AssetUse, AssetUses, DerivedAssetsResponse, PartnerCopy
 
 EVERY: Final = {"*": "every member"}
 _FOR: Final = {
@@ -154,7 +154,7 @@ def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
         out.print(f"{uses['copies_more']} older copies are not shown.")
 
 
-def _say_descendants(out: Console, descendants: AssetsMade, own: str) -> None:
+def _say_descendants(out: Console, descendants: DerivedAssetsResponse, own: str) -> None:
 
     table(
         out,

@@ -29,7 +29,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import salted
 
 if TYPE_CHECKING:
-    from comity.node.client import NodeClient, TermForm
+    from comity.node.client import CodedReason, NodeClient
     from comity.node.client.version_responses import VersionReport
 
 app = new_app(
@@ -82,14 +82,14 @@ def publish(
     longer be used, the writer's node rolls it back or quarantines it, and all versions derived from it are
     tainted. A failed verification from any other member is stored but has no effect.
     """
-    from comity.node.client import TermForm, VerificationForm
+    from comity.node.client import CodedReason, VerificationRequest
 
     if failed and passed:
         raise ConfigError("--failed and --passed cannot be used together.")
     if not (failed or passed or file):
         raise ConfigError("Specify --failed or --passed, or pass the version's data file with --file.")
     hand = at.hand()
-    checks = [TermForm(code) for code in check or ()]
+    checks = [CodedReason(code) for code in check or ()]
     if file is not None:
         name, differences = _file_diff(hand.reader(), name, partition, file)
         partition = None
@@ -104,7 +104,7 @@ def publish(
                 " with --failed.",
             )
             raise typer.Exit(NEGATIVE)
-    form = VerificationForm(name, "failed" if failed else "passed", partition, checks)
+    form = VerificationRequest(name, "failed" if failed else "passed", partition, checks)
     report = hand.operator().verify_version(form)
 
     def say(out: Console) -> None:
@@ -132,9 +132,9 @@ def publish(
 
 def _file_diff(
     reader: NodeClient, name: str, partition: str | None, file: Path
-) -> tuple[str, list[TermForm]]:
+) -> tuple[str, list[CodedReason]]:
     """Return the id of the version that is meant, and how a file differs from its record."""
-    from comity.node.client import TermForm
+    from comity.node.client import CodedReason
 
     try:
         with file.open("rb") as opened:
@@ -162,7 +162,7 @@ def _file_diff(
         f"{file} is {size} bytes with digest {digest[:16]}, but generation {version['generation']} of"
         f" {version['asset']} is {version['size']} bytes with digest {version['digest'][:16]}"
     )
-    return lineage["target"], [TermForm("content_changed", {"asset": version["asset"]}, message=message)]
+    return lineage["target"], [CodedReason("content_changed", {"asset": version["asset"]}, message=message)]
 
 
 def _salt_beside(file: Path, asset: str) -> bytes:
@@ -228,11 +228,11 @@ def withdraw(
     its effects. If that node has already rolled back or quarantined the version, withdrawing the report does
     not undo this, and downstream versions remain tainted.
     """
-    from comity.node.client import WithdrawalForm
+    from comity.node.client import WithdrawalRequest
 
     hand = at.hand()
     whole = hand.id_of(record, "verification", "observation")
-    answer = hand.operator().withdraw_verification(WithdrawalForm(whole))
+    answer = hand.operator().withdraw_verification(WithdrawalRequest(whole))
     show_lines(
         asdict(answer),
         at.as_json,

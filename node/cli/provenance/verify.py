@@ -19,14 +19,14 @@ from comity.node.cli.terminal.formatting import counted, short
 from comity.node.cli.terminal.options import JsonOption, argument, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.progress import work
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.messages.version_states import version_state
 from comity.node.messages.vouchers import vouched_rows, vouched_sentence
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from comity.attestation.bundles.offline import Report
+    from comity.attestation.bundles.offline import BundleReport
     from comity.attestation.bundles.roots import Roots
 
 app = new_app()
@@ -144,17 +144,17 @@ def verify(
             pinned = _roots_in(bundle, None if place.is_dir() else fingerprint)
         try:
             if place.is_dir():
-                from comity.node.cli.provenance.verify_report import Demands, verify_folder
+                from comity.node.cli.provenance.verify_report import ReportRequirements, verify_folder
 
                 is_pinned = fingerprint is not None or place.resolve() not in path.resolve().parents
-                demands = Demands.of(after, witness or (), require or ())
+                demands = ReportRequirements.of(after, witness or (), require or ())
                 verify_folder(place, pinned, demands, is_pinned=is_pinned, as_json=as_json)
             else:
                 _verify_file(bundle, pinned, as_json=as_json)
         except VerificationError as exc:
             if exc.reason != "pin_not_reached":
                 raise
-            raise Refused(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
+            raise RequestRefusedError(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
 
 
 def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder: bool) -> Roots:
@@ -206,7 +206,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.engine_ids import ENGINES
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import fingerprint
-    from comity.node.cli.provenance.verify_content import Contents
+    from comity.node.cli.provenance.verify_content import BundleDescriber
     from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC
@@ -223,7 +223,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
             report = verify_bundle(data, pinned, ENGINES, shown.told)
     except DecodeError as exc:
         raise DecodeError(f"{bundle}: {_why_no_bundle(data, exc)}") from exc
-    contents = Contents(decode_bundle(data).records)
+    contents = BundleDescriber(decode_bundle(data).records)
     targets = tuple(target | contents.in_words(bytes.fromhex(target["id"])) for target in report.targets)
     report = replace(report, targets=targets)
     value = {
@@ -304,7 +304,7 @@ def _count_records(kind: str, count: int) -> str:
     return counted(count, label)
 
 
-def _say_report(out: Console, report: Report, pinned: Roots, fingerprint: str) -> None:
+def _say_report(out: Console, report: BundleReport, pinned: Roots, fingerprint: str) -> None:
     out.print(f"Roots: {pinned.name}, pinned at epoch {pinned.epoch_number}")
     out.print(f"  fingerprint {fingerprint}")
     out.print("  Compare this fingerprint with one that you obtained directly from the coalition.")

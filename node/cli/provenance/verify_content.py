@@ -11,7 +11,7 @@ from comity.node.cli.terminal.formatting import counted
 from comity.node.client.problems import first_of
 from comity.node.messages.coded_reasons import obligation_form
 from comity.protocol.bodies.engine_media_types import enforced
-from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.column_classes import WILDCARD, classes_withheld, keys_of
@@ -23,7 +23,7 @@ _UNSEEN: Final = "The step did not return a table, so Comity did not observe wha
 _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
 
 
-def _withheld(version: Actuation) -> str:
+def _withheld(version: MaterializationRecord) -> str:
     names, how = enforced(version, [])
     parts = [", ".join(map(column_as_written, names))] if names else []
     if unnamed := how.get("columns_unnamed", 0):
@@ -32,7 +32,7 @@ def _withheld(version: Actuation) -> str:
     return columns and f"{columns} from the table that the step returned"
 
 
-class Contents:
+class BundleDescriber:
     """The versions of one bundle."""
 
     def __init__(self, records: Iterable[SignedRecord]) -> None:
@@ -45,11 +45,11 @@ class Contents:
 
     def _read(self, record_id: bytes) -> ReadableRecord | None:
         record = self._records.get(record_id)
-        return decoded(record, Actuation) or decoded(record, Intent) or decoded(record, Permit)
+        return decoded(record, MaterializationRecord) or decoded(record, Intent) or decoded(record, Permit)
 
     def in_words(self, record_id: bytes) -> dict[str, str]:
         """The words of a version's record about its content; empty for another record."""
-        version = decoded(self._records.get(record_id), Actuation)
+        version = decoded(self._records.get(record_id), MaterializationRecord)
         if version is None:
             return {}
         header, content = version.record.header, version.body.content
@@ -67,7 +67,7 @@ class Contents:
         }
         return {name: text for name, text in words.items() if text}
 
-    def _restrictions(self, version: Actuation, terms: Sequence[Obligation]) -> Iterator[str]:
+    def _restrictions(self, version: MaterializationRecord, terms: Sequence[Obligation]) -> Iterator[str]:
         """Describe the restrictions. A permit has only the keys of columns; inputs and policies supply their names."""
         permitted = read_version(version, self._find)
         if permitted is None:

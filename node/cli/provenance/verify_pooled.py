@@ -9,9 +9,9 @@ from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.pooling.proofs import PooledReport, verify_proof
 from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, say_members_changed
 from comity.node.cli.terminal.formatting import short, when
-from comity.node.cli.terminal.invocation import Verbatim
+from comity.node.cli.terminal.invocation import VerbatimText
 from comity.node.cli.terminal.output import Console, show, table
-from comity.protocol.pooling.display_tables import FigureTable, cut_dates, cut_notes, figure_table
+from comity.protocol.pooling.display_tables import DisplayTable, cut_dates, cut_notes, figure_table
 from comity.protocol.pooling.files import read_proof
 
 _LIMITATIONS = (
@@ -49,7 +49,7 @@ def verify_pooled(data: bytes, pinned: Roots, *, as_json: bool) -> None:
     show(value, as_json, lambda out: _say(out, report, pinned, figures))
 
 
-def _say(out: Console, report: PooledReport, pinned: Roots, figures: FigureTable) -> None:
+def _say(out: Console, report: PooledReport, pinned: Roots, figures: DisplayTable) -> None:
     question, pooled, records = report.question, report.pooled, report.records
     out.print(
         f"Verified at level {records.level}. Coalition {pinned.name}, fingerprint {fingerprint(pinned).hex()}.",
@@ -57,7 +57,7 @@ def _say(out: Console, report: PooledReport, pinned: Roots, figures: FigureTable
         *filter(None, [records.why_not_rejudged, *records.notes]),
         f"{question.member} submitted query {short(question.id.hex())} at {when(question.header.at)}, for"
         f" {question.body.purpose}:",
-        *(Verbatim(f"| {line}") for line in question.body.sql.splitlines()),
+        *(VerbatimText(f"| {line}") for line in question.body.sql.splitlines()),
         "These sites signed their responses, each covered by the site's offer and a permit:"
         f" {', '.join(pooled.sites)}.",
     )
@@ -65,7 +65,7 @@ def _say(out: Console, report: PooledReport, pinned: Roots, figures: FigureTable
     if absent := [site for site in question.body.sites if site not in pooled.sites]:
         out.print(f"These sites were queried but are not included in the result: {', '.join(absent)}.")
     if pooled.plan.where:
-        out.print(Verbatim(f"The sites counted only the rows where {pooled.plan.where}."))
+        out.print(VerbatimText(f"The sites counted only the rows where {pooled.plan.where}."))
     if report.omitted_sites:
         out.print(
             f"The requester's recorded result does not list {', '.join(report.omitted_sites)} as missing."

@@ -15,11 +15,11 @@ from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.logs.notes import Verifier, parse_verifier
 from comity.node.audit.continuity import check_after, earlier_report
 from comity.node.audit.headline import Headline, headline_of
-from comity.node.audit.report_verification import CheckedReport, check
+from comity.node.audit.report_verification import ReportCheckResult, check
 from comity.node.audit.rows import OUTCOMES
 from comity.node.audit.signed_folder import PROOF, verified_bundle, verified_statement, wrong
 from comity.node.audit.statement import PAGE
-from comity.node.audit.timeline import Part
+from comity.node.audit.timeline import HeadlineQuestion
 from comity.node.audit.usage import read_lines
 from comity.node.audit.witnesses import confirm
 from comity.node.cli.provenance.report_output import (
@@ -47,7 +47,7 @@ _OF_FILE_MANAGERS: Final = re.compile(r"(^|/)(\.DS_Store|\._[^/]*|Thumbs\.db|des
 
 
 @dataclass(frozen=True, slots=True)
-class Demands:
+class ReportRequirements:
     """The options `--after`, `--witness` and `--require`."""
 
     after: Path | None
@@ -55,11 +55,12 @@ class Demands:
     parts: list[str]
 
     @classmethod
-    def of(cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str]) -> Demands:
+    def of(cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str]) -> ReportRequirements:
         parts = list(dict.fromkeys(part.strip() for text in required for part in text.split(",")))
-        if unknown := [part for part in parts if part not in get_args(Part)]:
+        if unknown := [part for part in parts if part not in get_args(HeadlineQuestion)]:
             raise ConfigError(
-                f"Invalid --require value {unknown[0]!r:.80}. Valid values are: {', '.join(get_args(Part))}."
+                f"Invalid --require value {unknown[0]!r:.80}. Valid values are:"
+                f" {', '.join(get_args(HeadlineQuestion))}."
             )
         try:
             return cls(after, [parse_verifier(text.strip()) for text in witnesses], parts)
@@ -67,7 +68,9 @@ class Demands:
             raise ConfigError(f"Invalid --witness key: {exc}") from exc
 
 
-def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bool, as_json: bool) -> None:
+def verify_folder(
+    folder: Path, roots: Roots, demands: ReportRequirements, *, is_pinned: bool, as_json: bool
+) -> None:
     """Check a folder, and print the result. With `is_pinned`, the reader knows the roots from elsewhere."""
     with work("checking the files", as_json=as_json) as shown:
         statement, unlisted = verified_statement(folder, roots)
@@ -132,7 +135,11 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
 
 
 def _check_demands(
-    folder: Path, roots: Roots, checked: CheckedReport | None, demands: Demands, progress: OnProgress
+    folder: Path,
+    roots: Roots,
+    checked: ReportCheckResult | None,
+    demands: ReportRequirements,
+    progress: OnProgress,
 ) -> bool | None:
     """Apply `--witness` and `--after` to the verdict. Return whether the report continues the earlier report."""
     if checked is None or checked.verdict is None:
@@ -150,7 +157,7 @@ def _check_demands(
         return check_after(checked.verdict, folder, checked.audit, earlier, progress) if earlier else None
 
 
-def _as_json(checked: CheckedReport) -> dict[str, Any]:
+def _as_json(checked: ReportCheckResult) -> dict[str, Any]:
     audit, verdict = checked.audit, checked.verdict
     return {
         "level": checked.level,
@@ -174,7 +181,7 @@ def _as_json(checked: CheckedReport) -> dict[str, Any]:
     }
 
 
-def _say_headline(out: Console, checked: CheckedReport, headline: Headline | None) -> None:
+def _say_headline(out: Console, checked: ReportCheckResult, headline: Headline | None) -> None:
     if checked.difference:
         out.print(f"The report is incorrect: {checked.difference}")
     if not checked.audit.is_derived:
@@ -188,7 +195,7 @@ def _say_headline(out: Console, checked: CheckedReport, headline: Headline | Non
         say_verdict(out, checked.audit, checked.verdict, headline)
 
 
-def _say_checked(out: Console, checked: CheckedReport) -> None:
+def _say_checked(out: Console, checked: ReportCheckResult) -> None:
     say_members_changed(out, checked.proof.report)
     if checked.is_page_right:
         out.print(

@@ -21,8 +21,8 @@ from comity.protocol.serialization.identifiers import pattern_matches
 from comity.protocol.serialization.name_escaping import assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_responses import LeftOpen, ObservationEntry, ObservationReport
-    from comity.node.signing.context import Hand
+    from comity.node.client.governance_responses import AuditModeEntry, AuditModeReport, ClassificationGap
+    from comity.node.signing.context import SigningContext
 
 app = new_app("audit-mode", "Run assets without enforcement, and report what the policy would change.")
 
@@ -122,7 +122,7 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) 
     show_lines(value, at.as_json, _setting_sentence(value["patterns"]))
 
 
-def _sign_change(hand: Hand) -> str:
+def _sign_change(hand: SigningContext) -> str:
     """Have the node sign the setting, or sign it for a stopped node. Returns the error that prevents it, if any."""
     from comity.node.client.node_errors import NodeNotRunningError, NodeStartingError
     from comity.node.store.lock import StoreInUseError
@@ -148,11 +148,11 @@ def _sign_change(hand: Hand) -> str:
 
 
 def _setting_sentence(patterns: list[str]) -> str:
-    from comity.node.client.audit_mode_file import Observed
+    from comity.node.client.audit_mode_file import AuditModePatterns
 
     if not patterns:
         return "No assets are in audit mode. The policy is enforced for every asset it covers."
-    return f"In audit mode: {assets_as_written(Observed(tuple(patterns)).words())}."
+    return f"In audit mode: {assets_as_written(AuditModePatterns(tuple(patterns)).words())}."
 
 
 @command(
@@ -179,7 +179,7 @@ def report(
     show(value, at.as_json, lambda out: say_report(out, value))
 
 
-def say_report(out: Console, report: ObservationReport) -> None:
+def say_report(out: Console, report: AuditModeReport) -> None:
     """Print a report. Assets of which it says the same share one entry."""
     out.print(_setting_sentence(report["patterns"]))
     for gap in sorted(report["gaps"], key=lambda gap: gap["first"]):
@@ -197,7 +197,7 @@ def say_report(out: Console, report: ObservationReport) -> None:
         out.print(f"{counted(report['assets'], 'asset')}, {without}.")
     else:
         out.print(f"{counted(report['assets'], 'asset')}, each covered by a policy.")
-    alike: defaultdict[str, list[list[ObservationEntry]]] = defaultdict(list)
+    alike: defaultdict[str, list[list[AuditModeEntry]]] = defaultdict(list)
     for _, entries in groupby(report["observations"], key=lambda entry: entry["asset"]):
         listed = list(entries)
         alike[repr([_WORDING(entry) for entry in listed])].append(listed)
@@ -208,7 +208,7 @@ def say_report(out: Console, report: ObservationReport) -> None:
         say_left_open(out, left_open)
 
 
-def say_left_open(out: Console, gaps: Sequence[LeftOpen]) -> None:
+def say_left_open(out: Console, gaps: Sequence[ClassificationGap]) -> None:
     """Print the columns and assets that no class reaches."""
     if gaps:
         out.print(
@@ -218,12 +218,12 @@ def say_left_open(out: Console, gaps: Sequence[LeftOpen]) -> None:
         out.print(f"  {gap['asset']}: {gap['message']}")
 
 
-def _rank(listed: Sequence[ObservationEntry]) -> int:
+def _rank(listed: Sequence[AuditModeEntry]) -> int:
     """The place of an asset in the report, by the worst outcome of its newest run."""
     return min((_ORDER.index(row["outcome"]) for row in listed if row["in_newest"]), default=len(_ORDER))
 
 
-def _say_assets(out: Console, group: list[list[ObservationEntry]]) -> None:
+def _say_assets(out: Console, group: list[list[AuditModeEntry]]) -> None:
     """Print how the steps of some assets would have been decided, and what to do next. All have the same reasons."""
     out.print()
     out.print(", ".join(listed[0]["asset"] for listed in group))
@@ -244,7 +244,7 @@ def _say_assets(out: Console, group: list[list[ObservationEntry]]) -> None:
         out.print(f"    previously {same[0]['outcome']}{because} ({_frequency(same)})")
 
 
-def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
+def _say_next(out: Console, entries: Sequence[AuditModeEntry]) -> None:
     """Print the readers and the advice of the newest run, without repeats."""
     if readers := sorted({reader for entry in entries for reader in entry["readers"]}):
         out.print(f"    downstream readers that would also lose this data: {', '.join(readers)}")
@@ -252,7 +252,7 @@ def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
         out.print(
             "    The policy has changed since this run. Rerun the step to see how it would be decided now."
         )
-    by_action: defaultdict[str, list[ObservationEntry]] = defaultdict(list)
+    by_action: defaultdict[str, list[AuditModeEntry]] = defaultdict(list)
     for entry in filter(itemgetter("advice"), entries):
         by_action[_split_advice(entry)[0]].append(entry)
     for alike in by_action.values():
@@ -263,7 +263,7 @@ def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
             out.print(f"      {line}")
 
 
-def _split_advice(entry: ObservationEntry) -> list[str]:
+def _split_advice(entry: AuditModeEntry) -> list[str]:
     """Split an entry's advice into sentences, without their final periods."""
     return entry["advice"].removesuffix(".").split(". ")
 
@@ -276,24 +276,24 @@ def _merged_commands(commands: Sequence[str]) -> list[str]:
     return [_END + " ".join(names)] if names and len(names) == len(renamed) else renamed
 
 
-def _run_counts(same: Sequence[ObservationEntry]) -> list[int]:
+def _run_counts(same: Sequence[AuditModeEntry]) -> list[int]:
     return [entry["runs"] for entry in same]
 
 
-def _count(same: Sequence[ObservationEntry], noun: str) -> str:
+def _count(same: Sequence[AuditModeEntry], noun: str) -> str:
     least, most = min(_run_counts(same)), max(_run_counts(same))
     return counted(most, noun) if least == most else f"{least} to {most} {noun}s"
 
 
-def _runs(same: Sequence[ObservationEntry]) -> str:
+def _runs(same: Sequence[AuditModeEntry]) -> str:
     partitions = same[0]["partitions"] if len(same) == 1 else 0
     return _count(same, "run") + (f" across {partitions} partitions" if partitions > same[0]["runs"] else "")
 
 
-def _frequency(same: Sequence[ObservationEntry]) -> str:
+def _frequency(same: Sequence[AuditModeEntry]) -> str:
     return f"seen {_count(same, 'time')}, {_period(same)}"
 
 
-def _period(same: Sequence[ObservationEntry]) -> str:
+def _period(same: Sequence[AuditModeEntry]) -> str:
     first, last = min(entry["first"] for entry in same), max(entry["last"] for entry in same)
     return when(first) + (f" to {when(last)}" if last != first else "")

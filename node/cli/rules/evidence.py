@@ -23,7 +23,7 @@ from comity.node.cli.terminal.time_options import seconds_of
 from comity.protocol.errors import ConfigError, DecodeError
 
 if TYPE_CHECKING:
-    from comity.protocol.decision_inputs.evidence import Hardware, Quoted
+    from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
 app = new_app("evidence", "Verify attestation evidence from a TPM or a confidential computing platform.")
 
@@ -56,13 +56,13 @@ def content_of(file: Path) -> bytes:
     return data
 
 
-def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
-    from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Quoted
+def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, HardwareEvidence]:
+    from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, HardwareEvidence
     from comity.protocol.serialization.encoding import decode
 
-    quoted = Quoted(report=content_of(file))
+    quoted = HardwareEvidence(report=content_of(file))
     with suppress(DecodeError):
-        quoted = decode(quoted.report, Quoted, QUOTED_BYTES_MAX)
+        quoted = decode(quoted.report, HardwareEvidence, QUOTED_BYTES_MAX)
     for kind, start in STARTS.items():
         if re.match(start, quoted.report):
             return kind, _tpm2_quote(quoted.report, others) if kind == "tpm2" and not quoted.key else quoted
@@ -72,10 +72,10 @@ def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
     )
 
 
-def _tpm2_quote(message: bytes, files: list[bytes]) -> Quoted:
+def _tpm2_quote(message: bytes, files: list[bytes]) -> HardwareEvidence:
     """Join the files of `tpm2_quote`, in any order. Its registers are plain values, or its own structures."""
     from comity.attestation.evidence.certificates import certificates_in, read_file
-    from comity.protocol.decision_inputs.evidence import Quoted
+    from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
     leaves = [cert.der for file in files for cert in certificates_in(file) if not cert.may_issue()]
     parts: dict[str, bytes] = {}
@@ -95,7 +95,9 @@ def _tpm2_quote(message: bytes, files: list[bytes]) -> Quoted:
             " `tpm2_quote -s SIGNATURE -o VALUES` and `tpm2_readpublic -o KEY`. Use their default formats,"
             " because PEM omits the key's attributes."
         )
-    return Quoted(message, tuple(leaves[:1]), b"", parts["signature"], parts["key"], parts["values"])
+    return HardwareEvidence(
+        message, tuple(leaves[:1]), b"", parts["signature"], parts["key"], parts["values"]
+    )
 
 
 def _read_roots(file: Path) -> dict[bytes, bytes]:

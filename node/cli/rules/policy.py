@@ -44,7 +44,7 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from comity.attestation.policy.count_lint import RuleObligation
     from comity.attestation.policy.vocabulary import PolicyNames
-    from comity.node.client.governance_responses import LeftOpen
+    from comity.node.client.governance_responses import ClassificationGap
     from comity.node.coalition.governance_files import PolicySource
     from comity.node.coalition.warnings import FileWarning
     from comity.protocol.bodies.governance import Policy
@@ -192,7 +192,7 @@ def lint_policy(
 
     members = known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
     published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    compared, project, left_open, of_lines = None, None, list["LeftOpen"](), dict[str, str]()
+    compared, project, left_open, of_lines = None, None, list["ClassificationGap"](), dict[str, str]()
     if file.suffix == ".cedar":
         _reject_project_options(file, dbt, dagster)
         rules_path, rules, known, names = file, read_rules(file), PolicyNames(), list["FileWarning"]()
@@ -336,7 +336,7 @@ def _compare_with_dagster(
 
 def _compared_with_dbt(
     at: CommonOptions, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
-) -> tuple[list[FileWarning], dict[str, Any], list[LeftOpen]]:
+) -> tuple[list[FileWarning], dict[str, Any], list[ClassificationGap]]:
     """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
     from comity.node.coalition.policy_dbt_comparison import compare_with_dbt, read_dbt_project
     from comity.node.coalition.unclassified_columns import in_dbt
@@ -373,7 +373,11 @@ def try_policy(
     re-evaluated.
     """
     from comity.node.cli.rules.policy_test_output import grouped_trial, say_tried
-    from comity.node.client.governance_schemas import DecisionTrialForm, OtherDecision, UnjudgedDecision
+    from comity.node.client.governance_schemas import (
+        ChangedDecision,
+        DecisionTrialRequest,
+        UnevaluatedDecision,
+    )
     from comity.node.coalition.governance_files import draft_form
     from comity.node.signing.context import now
 
@@ -381,11 +385,11 @@ def try_policy(
     client, draft = hand.reader(), draft_form(files, taxonomy_file)
     since = 0 if days is None else now() - days * DAY_S
     judged, before = 0, ""
-    others: list[OtherDecision] = []
-    unjudged: list[UnjudgedDecision] = []
+    others: list[ChangedDecision] = []
+    unjudged: list[UnevaluatedDecision] = []
     with work("re-evaluating past decisions", as_json=at.as_json) as progress:
         while True:
-            page = client.try_decisions(DecisionTrialForm(draft, since, before))
+            page = client.try_decisions(DecisionTrialRequest(draft, since, before))
             judged, before = judged + page.judged, page.next
             others += page.others
             unjudged += page.unjudged

@@ -12,18 +12,18 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_schemas import DraftForm
-    from comity.node.signing.context import Hand
+    from comity.node.client.governance_schemas import DraftPolicies
+    from comity.node.signing.context import SigningContext
 
 
 def known_assets(at: CommonOptions) -> set[str]:
     """The assets that the node has been asked for lately or has observed; none if no node answers."""
     from comity.node.client import NodeError
-    from comity.node.client.list_filters import LIMIT_MAX, Selection
+    from comity.node.client.list_filters import LIMIT_MAX, ListFilter
 
     try:
         client = at.hand().reader()
-        asked = client.listed("intents", Selection(limit=LIMIT_MAX)).rows
+        asked = client.listed("intents", ListFilter(limit=LIMIT_MAX)).rows
         seen = client.observations()
     except (NodeError, ConfigError):
         return set()
@@ -34,13 +34,13 @@ def known_assets(at: CommonOptions) -> set[str]:
     }
 
 
-def outdated_by(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
+def outdated_by(hand: SigningContext, draft: DraftPolicies) -> list[dict[str, Any]] | None:
     """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
     from comity.node.client import NodeError
-    from comity.node.client.governance_schemas import DecisionTrialForm
+    from comity.node.client.governance_schemas import DecisionTrialRequest
 
     # No decision is that new, so none is judged again.
-    form = DecisionTrialForm(draft, since=INT_MAX)
+    form = DecisionTrialRequest(draft, since=INT_MAX)
     try:
         return [asdict(asset) for asset in hand.reader().try_decisions(form).outdated]
     except (NodeError, ConfigError):

@@ -23,7 +23,7 @@ from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.client import NodeError
-from comity.node.client.governance_schemas import DraftForm
+from comity.node.client.governance_schemas import DraftPolicies
 from comity.node.client.local_node import POLICY_FILE, local_node_for
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
@@ -43,11 +43,11 @@ from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.policy_mistakes import AssetForecast, check_lines, require_known_classes
-from comity.node.coalition.protections import Comparison, examples_of
+from comity.node.coalition.protections import PolicyComparison, examples_of
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.signed_successors import note_drafted
 from comity.node.maintenance.joining import join_coalition
-from comity.node.signing.context import Hand, now
+from comity.node.signing.context import SigningContext, now
 from comity.node.signing.known_names import known_members
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.errors import ConfigError
@@ -58,7 +58,7 @@ FORESEEN_MAX: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
-class AssetChange:
+class ProtectionChange:
     """The protections that an asset, or the other assets of a pattern, gain and lose."""
 
     asset: str
@@ -87,7 +87,7 @@ def publish_project(
         replaced = {source.name for source in sources}
         staying = [NamedPolicy(name, policy) for name, policy in before.items() if name not in replaced]
         policies, assets = [*sources, *staying], known_assets(at)
-        form, effects = draft_of(policies, classes), list[AssetChange]()
+        form, effects = draft_of(policies, classes), list[ProtectionChange]()
         for source in sources:
             require_known_classes(
                 source, [other.policy for other in policies if other is not source], before.values()
@@ -99,7 +99,7 @@ def publish_project(
             if source.name in before:
                 doubts += (
                     f"The rule {rule} may permit steps or columns that {source.name} currently refuses"
-                    for rule in Comparison(before[source.name], source.policy).wider_permits()
+                    for rule in PolicyComparison(before[source.name], source.policy).wider_permits()
                 )
         author = hand.organization(at.organization_key, held.coalition)
         draft = draft_successor(held, author, now(), taxonomy=classes, policies=policies)
@@ -138,7 +138,7 @@ def publish_project(
     show(value, at.as_json, lambda out: _say_published(out, value, has_partners=len(held.in_force) > 1))
 
 
-def _own_coalitions(hand: Hand) -> list[str]:
+def _own_coalitions(hand: SigningContext) -> list[str]:
     return [
         member.belonging.coalition for member in taken_part_in(hand.home) if len(member.file.in_force) == 1
     ]
@@ -158,7 +158,7 @@ def in_coalition(at: SigningOptions) -> SigningOptions:
     return replace(at, coalition=own[0])
 
 
-def project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[str]]:
+def project_files(hand: SigningContext, held: CoalitionFile) -> tuple[list[Path], list[str]]:
     """The project's policy for a coalition, and a doubt if partners would get the organization's own rules."""
     folder = Path(os.path.relpath(local_node_for(Path()).rules))
     # A partner may have chosen the coalition's name, so it is no part of a path.
@@ -182,7 +182,7 @@ def project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[str
 
 
 def _forecast_permits(
-    hand: Hand, draft: DraftForm, policy: Policy, assets: Collection[str], entry: AssetRule
+    hand: SigningContext, draft: DraftPolicies, policy: Policy, assets: Collection[str], entry: AssetRule
 ) -> list[AssetForecast]:
     """The own assets of an entry that have a version, each judged with the inputs of that version."""
     own, forecasts = f"{hand.config().member}/", list[AssetForecast]()
@@ -203,10 +203,10 @@ def _forecast_permits(
 
 def _protection_changes(
     before: Policy | None, source: PolicySource, assets: Collection[str], members: Collection[str]
-) -> Iterator[AssetChange]:
+) -> Iterator[ProtectionChange]:
     after = source.policy
     before = before or msgspec.structs.replace(after, assets=(), releases=())
-    comparison = Comparison(before, after)
+    comparison = PolicyComparison(before, after)
     examples = {asset: [asset] for asset in sorted(assets)}
     for pattern in (entry.pattern for entry in (*after.assets, *before.assets)):
         unknown = [
@@ -219,7 +219,7 @@ def _protection_changes(
             for compare in (comparison.added, comparison.lost)
         )
         if gained or lost:
-            yield AssetChange(name, gained, lost)
+            yield ProtectionChange(name, gained, lost)
 
 
 def _confirm(at: SigningOptions, doubts: Sequence[str], *, yes: bool) -> None:
@@ -234,7 +234,9 @@ def _confirm(at: SigningOptions, doubts: Sequence[str], *, yes: bool) -> None:
         require_yes("Publish anyway?")
 
 
-def _put_in_force_or_propose(hand: Hand, draft: CoalitionFile, signed: CoalitionFile) -> dict[str, Any]:
+def _put_in_force_or_propose(
+    hand: SigningContext, draft: CoalitionFile, signed: CoalitionFile
+) -> dict[str, Any]:
     with TemporaryDirectory() as folder:
         path = Path(folder, "next.toml")
         if signed.draft is not None:
@@ -251,7 +253,7 @@ def _put_in_force_or_propose(hand: Hand, draft: CoalitionFile, signed: Coalition
 
 
 def _say_changes(
-    out: Console, value: dict[str, Any], effects: Sequence[AssetChange], staying: Sequence[str]
+    out: Console, value: dict[str, Any], effects: Sequence[ProtectionChange], staying: Sequence[str]
 ) -> None:
     say_warnings(out, value["warnings"])
     # The lines on assets say what changed entries and rules mean.

@@ -27,7 +27,7 @@ from comity.node.client.export_schemas import (
     OUTGOING,
     REVIEW,
     ExportColumn,
-    Exports,
+    ExportsResponse,
     ExportState,
 )
 from comity.node.client.local_node import POLICY_FILE, local_node_for
@@ -38,7 +38,7 @@ from comity.node.coalition.epoch_view import policies_of
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import write_missing
 from comity.node.coalition.memberships import taken_part_in
-from comity.node.coalition.policy_edits import PolicyText
+from comity.node.coalition.policy_edits import PolicyEditor
 from comity.node.coalition.presence_flags import propose_flags
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import files_in_force, has_effect_of, is_folder_name
@@ -46,7 +46,7 @@ from comity.node.coalition.warnings import FileWarning
 from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, has_wildcard
 from comity.node.messages.escaping import word
 from comity.node.node_dir.private_files import write_file
-from comity.node.signing.context import Hand
+from comity.node.signing.context import SigningContext
 from comity.protocol.decision_inputs.column_classes import names_among
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
@@ -63,7 +63,7 @@ _QUESTION: Final = (
 
 
 @dataclass(slots=True)
-class _Column:
+class _UndecidedColumn:
     """An undecided column. `decision` is a line of the policy, or `undecided`."""
 
     name: str
@@ -75,11 +75,11 @@ class _Column:
 
 
 @dataclass(frozen=True, slots=True)
-class _Review:
+class _ExportReview:
     """An export with the columns that neither the rules in force nor the file decide on."""
 
     export: ExportState
-    columns: list[_Column]
+    columns: list[_UndecidedColumn]
     lacks_entry: bool
     lacks_list: bool
     is_fully_withheld: bool = False
@@ -101,7 +101,7 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
     has_partners = len(held.in_force) > 1
     updated = files_in_force(path, held) if has_partners and not named else {}
     source, exports = read_policy(path, updated or None), hand.reader().exports()
-    policy = PolicyText(source.lines.document)
+    policy = PolicyEditor(source.lines.document)
     exports = _drop_classified(exports, policy)
     reviews, elsewhere = (
         [_review_of(export, policy) for export in exports.exports],
@@ -140,7 +140,7 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
         _say_elsewhere(out, _undecided_in(elsewhere))
 
 
-def _drop_classified(exports: Exports, policy: PolicyText) -> Exports:
+def _drop_classified(exports: ExportsResponse, policy: PolicyEditor) -> ExportsResponse:
     """Remove the unclassified assets that already have an exact entry in the file."""
     remaining = {
         asset: columns
@@ -158,7 +158,7 @@ def _describe_unclassified(asset: str, columns: list[str]) -> str:
     )
 
 
-def _prompt_for_classes(out: Console, exports: Exports, policy: PolicyText) -> None:
+def _prompt_for_classes(out: Console, exports: ExportsResponse, policy: PolicyEditor) -> None:
     for asset, columns in exports.unclassified.items():
         out.print("", _describe_unclassified(asset, columns))
         answer = ""
@@ -171,7 +171,7 @@ def _prompt_for_classes(out: Console, exports: Exports, policy: PolicyText) -> N
             out.print(f"To allowlist its columns, run the asset once and then run: {exports.review}")
 
 
-def _policy_path(hand: Hand, held: CoalitionFile) -> Path:
+def _policy_path(hand: SigningContext, held: CoalitionFile) -> Path:
     """The project's file for a coalition. That of a coalition with partners may be missing."""
     rules = Path(os.path.relpath(local_node_for(Path()).rules))
     may_be_missing = len(held.in_force) > 1 and is_folder_name(held.name)
@@ -185,7 +185,7 @@ def _policy_path(hand: Hand, held: CoalitionFile) -> Path:
     raise ConfigError(doubts[0])
 
 
-def _other_exports(hand: Hand, held: CoalitionFile) -> list[tuple[CoalitionFile, ExportState]]:
+def _other_exports(hand: SigningContext, held: CoalitionFile) -> list[tuple[CoalitionFile, ExportState]]:
     """The exports in the node's other coalitions. A column leaves only if all coalitions let it."""
     exports: list[tuple[CoalitionFile, ExportState]] = []
     for other in (membership.file for membership in taken_part_in(hand.home)):
@@ -196,7 +196,7 @@ def _other_exports(hand: Hand, held: CoalitionFile) -> list[tuple[CoalitionFile,
     return exports
 
 
-def _propose_as_decided(reviews: list[_Review], decided: ExportState, coalition: str) -> None:
+def _propose_as_decided(reviews: list[_ExportReview], decided: ExportState, coalition: str) -> None:
     """Propose what another coalition keeps or withholds. Only a person lets a personal column leave."""
     states = {column.name: column.state for column in decided.columns} if decided.kind == "listed" else {}
     same = (review for review in reviews if review.export.asset == decided.asset)
@@ -220,7 +220,7 @@ def _propose_as_decided(reviews: list[_Review], decided: ExportState, coalition:
             )
 
 
-def _say_unpublished(out: Console, reviews: list[_Review], *, has_partners: bool) -> None:
+def _say_unpublished(out: Console, reviews: list[_ExportReview], *, has_partners: bool) -> None:
     decided = (review for review in reviews if not review.is_undecided)
     names = [review.name for review in decided if review.export.is_undecided]
     if not names:
@@ -251,12 +251,12 @@ def _say_elsewhere(out: Console, undecided: dict[str, list[str]]) -> None:
         )
 
 
-def _review_of(export: ExportState, policy: PolicyText) -> _Review:
+def _review_of(export: ExportState, policy: PolicyEditor) -> _ExportReview:
     entry = policy.entry_for(export.asset)
     lacks_entry = export.kind == "unplaced" and "*" in AssetName.of_id(entry.get("pattern", "*/*")).path
     stays = export.kind == "unplaced" and not lacks_entry and entry["data_class"] in ("internal", EXCEPTION)
     if stays or entry.get("keep") == ["*"]:
-        return _Review(export, [], lacks_entry=False, lacks_list=False)
+        return _ExportReview(export, [], lacks_entry=False, lacks_list=False)
 
     def is_undecided(column: ExportColumn) -> bool:
         lines = _DECIDING if column.is_personal else ("keep", *_DECIDING)
@@ -270,7 +270,7 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
     )
     proposals |= propose_flags(export.columns, policy.document.values)
     columns = [
-        _Column(
+        _UndecidedColumn(
             column.name,
             column.sources,
             _values_in_words(column),
@@ -284,7 +284,7 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
     ]
     names = [column.name for column in export.columns]
     is_fully_withheld = bool(names) and names_among(names, entry.get("withhold", ())) == names
-    return _Review(
+    return _ExportReview(
         export, columns, lacks_entry, "keep" not in entry and not export.is_unseen, is_fully_withheld
     )
 
@@ -297,8 +297,8 @@ def _values_in_words(column: ExportColumn) -> str:
 
 def _list(
     at: SigningOptions,
-    reviews: list[_Review],
-    exports: Exports,
+    reviews: list[_ExportReview],
+    exports: ExportsResponse,
     elsewhere: dict[str, list[str]],
     shadowed: list[FileWarning],
     *,
@@ -340,7 +340,7 @@ def _list(
         raise typer.Exit(NEGATIVE)
 
 
-def _say_review(out: Console, review: _Review) -> None:
+def _say_review(out: Console, review: _ExportReview) -> None:
     out.print("", review.name)
     if review.lacks_entry:
         out.print(
@@ -358,7 +358,7 @@ def _say_review(out: Console, review: _Review) -> None:
     table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, unknown)
 
 
-def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
+def _say_rest(out: Console, reviews: list[_ExportReview], exports: ExportsResponse) -> None:
     for review in (review for review in reviews if review.export.own_writes):
         out.print(
             f"{review.name} appears to write or upload data directly: {first_of(review.export.own_writes)}."
@@ -406,7 +406,7 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
         )
 
 
-def _decide(out: Console | None, review: _Review, policy: PolicyText, *, yes: bool) -> None:
+def _decide(out: Console | None, review: _ExportReview, policy: PolicyEditor, *, yes: bool) -> None:
     if not review.is_undecided:
         return
     if out is not None:
@@ -431,7 +431,7 @@ def _decide(out: Console | None, review: _Review, policy: PolicyText, *, yes: bo
         policy.decide(review.export.asset, lines)
 
 
-def _is_accepted(out: Console, review: _Review) -> bool:
+def _is_accepted(out: Console, review: _ExportReview) -> bool:
     """Ask until the person accepts the decisions, or skips the export."""
     while answer := str(typer.prompt(_QUESTION, default="", show_default=False)).strip():
         if answer == "skip":
@@ -443,7 +443,7 @@ def _is_accepted(out: Console, review: _Review) -> bool:
     return True
 
 
-def _change(review: _Review, answer: str) -> str:
+def _change(review: _ExportReview, answer: str) -> str:
     """Apply an answer such as `keep ward days`. Returns what is wrong with it, if anything is."""
     try:
         decision, *words = shlex.split(answer)

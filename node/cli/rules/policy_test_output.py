@@ -9,20 +9,20 @@ from typing import Any
 
 from comity.node.cli.terminal.formatting import counted, own_name, short
 from comity.node.cli.terminal.output import Console, table
-from comity.node.client.governance_schemas import OtherDecision, UnjudgedDecision
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.governance_schemas import ChangedDecision, UnevaluatedDecision
+from comity.node.client.step_schemas import CodedReason
 from comity.node.messages.reason_text import with_columns
 
 
 def grouped_trial(
-    judged: int, others: Iterable[OtherDecision], unjudged: Iterable[UnjudgedDecision]
+    judged: int, others: Iterable[ChangedDecision], unjudged: Iterable[UnevaluatedDecision]
 ) -> dict[str, Any]:
     """The result of a trial. Decisions on one asset that differ in the same way are one entry, the newest first."""
-    differing: defaultdict[str, list[OtherDecision]] = defaultdict(list)
+    differing: defaultdict[str, list[ChangedDecision]] = defaultdict(list)
     for other in others:
         same = replace(other, decision="", at=0, member="")
         differing[repr(same)].append(other)
-    without: defaultdict[str, list[UnjudgedDecision]] = defaultdict(list)
+    without: defaultdict[str, list[UnevaluatedDecision]] = defaultdict(list)
     for decision in unjudged:
         without[f"{decision.code} {decision.message}"].append(decision)
     return {
@@ -82,6 +82,8 @@ def _columns(difference: dict[str, Any]) -> str:
 def _why(difference: dict[str, Any]) -> str:
     if difference["foreseen"] == "ungoverned":
         return "the draft does not cover this asset"
-    causes = [with_columns(TermForm(**cause)) for cause in difference["causes"]]
-    causes += [f"no longer applies: {with_columns(TermForm(**cause))}" for cause in difference["causes_gone"]]
+    causes = [with_columns(CodedReason(**cause)) for cause in difference["causes"]]
+    causes += [
+        f"no longer applies: {with_columns(CodedReason(**cause))}" for cause in difference["causes_gone"]
+    ]
     return "; ".join(causes)

@@ -12,14 +12,14 @@ from comity.node.cli.terminal.output import show_lines
 from comity.node.messages.escaping import json_line
 
 if TYPE_CHECKING:
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app("record", "Submit and inspect signed records.")
 
 
 def deliver(
-    hand: Hand,
+    hand: SigningContext,
     signed: SignedRecord,
     out: Path | None,
     sentence: str,

@@ -89,7 +89,7 @@ def publish_reference(
     publisher. Publishing new values does not replace earlier ones, which remain valid until they expire.
     """
     from comity.node.signing.reference_values import (
-        Machines,
+        MachineOptions,
         measured_for,
         publisher_warnings,
         reference_record,
@@ -112,7 +112,7 @@ def publish_reference(
     if kind is None and (platforms or firmware or image or root):
         raise ConfigError("--platform, --firmware, --image, and --root require --type, such as --type tpm2.")
     machines = (
-        Machines(kind, platforms, firmware or (), image or (), root or ()) if kind is not None else None
+        MachineOptions(kind, platforms, firmware or (), image or (), root or ()) if kind is not None else None
     )
     author = hand.organization(at.organization_key, hand.coalition_id())
     signed = reference_record(author, installed, files, days=days, locks=locks, machines=machines)

@@ -32,10 +32,10 @@ from comity.protocol.serialization.name_escaping import whole_pattern
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from comity.attestation.authority.authoring import Author
+    from comity.attestation.authority.authoring import SigningIdentity
     from comity.node.client.governance_responses import ReleaseEntry
-    from comity.node.client.governance_schemas import ReleaseAnswer
-    from comity.node.signing.context import Hand
+    from comity.node.client.governance_schemas import ReleaseResponse
+    from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app(
@@ -169,8 +169,8 @@ def approve(
 
 def _agree_to_all(
     at: SigningOptions,
-    hand: Hand,
-    author: Author,
+    hand: SigningContext,
+    author: SigningIdentity,
     credential: str,
     whole: str,
     to: str,
@@ -217,7 +217,7 @@ def _agree_to_all(
         raise typer.Exit(NEGATIVE)
 
 
-def _how_it_leaves(hand: Hand, asset: str, to: str) -> str:
+def _how_it_leaves(hand: SigningContext, asset: str, to: str) -> str:
     """Only the writer's running node knows whether an asset is shared."""
     from comity.node.client import NodeError, share_client
 
@@ -282,7 +282,7 @@ def decline(
     _deliver_each(at, hand, credential, rows, signed, None, "Declined")
 
 
-def _one_asset(hand: Hand, author: Author, asset: str) -> str:
+def _one_asset(hand: SigningContext, author: SigningIdentity, asset: str) -> str:
     whole = whole_pattern(asset, member=author.member, domains=hand.domains())
     if "*" in whole:
         raise ConfigError(
@@ -292,11 +292,11 @@ def _one_asset(hand: Hand, author: Author, asset: str) -> str:
     return whole
 
 
-def _versions(hand: Hand, asset: str) -> list[ReleaseEntry]:
+def _versions(hand: SigningContext, asset: str) -> list[ReleaseEntry]:
     return [row for row in hand.reader().releases() if row["asset"] == asset and "version" in row]
 
 
-def _needs_version(hand: Hand, asset: str, to: str) -> bool:
+def _needs_version(hand: SigningContext, asset: str, to: str) -> bool:
     """Whether a person's approval has to name a version. Without a node that is not known."""
     from comity.node.client import NodeError
 
@@ -308,7 +308,7 @@ def _needs_version(hand: Hand, asset: str, to: str) -> bool:
 
 def _deliver_each(
     at: SigningOptions,
-    hand: Hand,
+    hand: SigningContext,
     credential: str,
     rows: list[ReleaseEntry],
     records: Iterator[SignedRecord],
@@ -316,7 +316,7 @@ def _deliver_each(
     verb: str,
 ) -> None:
     """Publish the answers to some versions. If the first changes nothing, the others are not signed."""
-    from comity.node.client import ReleaseForm
+    from comity.node.client import ReleaseRequest
     from comity.node.messages.copy_causes import until_copied
 
     if not credential:
@@ -330,7 +330,7 @@ def _deliver_each(
             " with --to."
         )
     asset, to = rows[0]["asset"], rows[0]["to"]
-    first = ReleaseForm(rows[0].get("version", ""), to)
+    first = ReleaseRequest(rows[0].get("version", ""), to)
     before = hand.bridge().releasable(first).causes
     done = [hand.deliver(next(records), out, publish=out is None)]
     after = hand.bridge().releasable(first)
@@ -414,21 +414,21 @@ def list_releases(at: ListOptions) -> None:
         Console().print(f"{in_words(row)} is {row['state']}: {note.removesuffix('.')}.")
 
 
-def _releasable(hand: Hand, asset: str, to: str) -> ReleaseAnswer:
+def _releasable(hand: SigningContext, asset: str, to: str) -> ReleaseResponse:
     """Whether a copy of the newest version may be made.
 
     It has no causes if the node cannot say: another member made the asset, or nobody yet.
     """
-    from comity.node.client import NodeError, ReleaseAnswer, ReleaseForm
+    from comity.node.client import NodeError, ReleaseRequest, ReleaseResponse
 
     try:
         version = hand.reader().said_of_version(asset)["actuation"]
-        return hand.bridge().releasable(ReleaseForm(version, to))
+        return hand.bridge().releasable(ReleaseRequest(version, to))
     except (NodeError, ConfigError):
-        return ReleaseAnswer(allowed=False)
+        return ReleaseResponse(allowed=False)
 
 
-def _why_without_effect(hand: Hand, credential: str, asset: str, status: ReleaseAnswer) -> str:
+def _why_without_effect(hand: SigningContext, credential: str, asset: str, status: ReleaseResponse) -> str:
     """Why an agreement has not helped a copy that still lacks something."""
     from comity.node.signing.context import credential_body
 
@@ -457,7 +457,7 @@ def _why_without_effect(hand: Hand, credential: str, asset: str, status: Release
     )
 
 
-def _author(at: SigningOptions, hand: Hand, key: Path | None, credential: str) -> Author:
+def _author(at: SigningOptions, hand: SigningContext, key: Path | None, credential: str) -> SigningIdentity:
     if (key is None) != (not credential):
         raise ConfigError(
             "--key and --credential must be used together. Pass both to sign as an individual, or neither"

@@ -16,7 +16,7 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.dev.dagster_processes import Location
+    from comity.node.dev.dagster_processes import CodeLocationSummary
 
 _SIGNS: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
 """Files that mark the folder of a project."""
@@ -94,9 +94,9 @@ def propose_rules(
     }
 
 
-def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Location]:
+def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, CodeLocationSummary]:
     """The code locations in the named folder, or else in the current folder if it has a Dagster project."""
-    from comity.node.dev.dagster_processes import Location, read_tables
+    from comity.node.dev.dagster_processes import CodeLocationSummary, read_tables
     from comity.node.dev.project import NoProjectError, find_projects, only_definitions_in, require_packages
 
     is_project = any(Path(sign).exists() for sign in _SIGNS) or only_definitions_in(Path()) is not None
@@ -111,7 +111,7 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Loc
         require_packages(webserver=False)
     except ConfigError as exc:
         is_other = dagster is None and isinstance(exc, NoProjectError)
-        return {} if is_other else {str(dagster or Path.cwd()): Location(problem=str(exc))}
+        return {} if is_other else {str(dagster or Path.cwd()): CodeLocationSummary(problem=str(exc))}
     return read_tables(projects, traces=traces)
 
 

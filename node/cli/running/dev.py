@@ -19,9 +19,9 @@ from comity.node.messages.escaping import json_line, word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.dev.dagster_processes import ProjectWork
+    from comity.node.dev.dagster_processes import ProjectOptions
     from comity.node.dev.folder import DevFolder
-    from comity.node.dev.processes import Child, DevProcesses
+    from comity.node.dev.processes import ChildProcess, DevProcesses
 
 app = new_app()
 
@@ -124,7 +124,7 @@ def dev(
     from comity.node.dev.folder import dev_folder
 
     work = _project_work(dagster, once, materialize, partition, port, unbound)
-    _Session(dev_folder(keep), work, as_json, began).run()
+    _DevSession(dev_folder(keep), work, as_json, began).run()
 
 
 def _project_work(
@@ -134,9 +134,9 @@ def _project_work(
     partition: str,
     port: int,
     unbound: Literal["refuse", "allow"],
-) -> ProjectWork | None:
+) -> ProjectOptions | None:
     from comity.node.dev.coalition_setup import require_free_port
-    from comity.node.dev.dagster_processes import ProjectWork
+    from comity.node.dev.dagster_processes import ProjectOptions
     from comity.node.dev.project import find_project, require_packages
 
     if dagster is None:
@@ -155,18 +155,18 @@ def _project_work(
         require_free_port(port, "use --port to choose a different port")
     require_packages(webserver=not runs)
     run = {"job": once, "select": materialize or "*", "partition": partition}
-    return ProjectWork(project, run if runs else None, port, unbound)
+    return ProjectOptions(project, run if runs else None, port, unbound)
 
 
 @dataclass
-class _Session:
+class _DevSession:
     """One `comity dev`, from the founding of the coalition to the removal of its folder."""
 
     folder: DevFolder
-    work: ProjectWork | None
+    work: ProjectOptions | None
     as_json: bool
     began: float
-    program: Child | None = None
+    program: ChildProcess | None = None
     """The program that loads the project, and runs it once if that is asked for."""
 
     @property

@@ -43,7 +43,7 @@ ENTRY_POINTS: Final = "comity.process"
 PACKAGES: Final = frozenset({"pandas", "pyarrow"})
 """Packages that read tables back. The extra `tables` installs them."""
 
-Process: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecReport"]
+ProcessRunner: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecReport"]
 """Runs a process, and returns its report. It takes an intent file, and a function that shows what it waits for."""
 
 _STATUSES: Final = (
@@ -181,7 +181,7 @@ def _warn_of_purpose(values: Mapping[str, Any]) -> None:
         warn(wanted_purpose_warnings(hand_of(Path(values["home"])), purpose), strict=False)
 
 
-def _load_process() -> Process:
+def _load_process() -> ProcessRunner:
     from importlib.metadata import entry_points
 
     entries = list(entry_points(group=ENTRY_POINTS))
@@ -193,7 +193,7 @@ def _load_process() -> Process:
             " the same source as Comity:",
             command="pip install '/path/to/comity[tables]'",
         )
-    process: Process = entries[0].load()
+    process: ProcessRunner = entries[0].load()
     return process
 
 

@@ -152,7 +152,7 @@ def launch(  # options of a command
     run did not finish in time, for example because it is paused.
     """
     from comity.node.launching.dagster_webserver import Launch, Webserver, ticket_tags
-    from comity.node.signing.approvals_and_tickets import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.approvals_and_tickets import TicketOptions, beyond_credential, launch_ticket
     from comity.node.signing.context import credential_body
     from comity.node.signing.counterparts import credentials_for_run, holder_under
 
@@ -167,7 +167,7 @@ def launch(  # options of a command
     held, *others = credentials_for_run(hand, credential)
     holder = hand.holder(key, held)
     partitions = (partition,) if partition else ()
-    words = TicketWords("", job, patterns, partitions, purpose, minutes, hand.domains())
+    words = TicketOptions("", job, patterns, partitions, purpose, minutes, hand.domains())
     warnings = beyond_credential(credential_body(held), words, holder.member)
     warn(warnings, strict=strict)
     webserver = Webserver(url, _headers(header or []))

@@ -13,18 +13,24 @@ import msgspec
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.formatting import counted, minute, short
-from comity.node.cli.terminal.invocation import Verbatim
+from comity.node.cli.terminal.invocation import VerbatimText
 from comity.node.cli.terminal.options import CommonOptions, DaysOption, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, table, warn
 from comity.node.cli.terminal.progress import work
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.messages.commands import for_coalition
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
-    from comity.node.client.pool_schemas import OfferedTable, OfferEntry, OfferForm, OwnOffer, QuestionEntry
+    from comity.node.client.pool_schemas import (
+        OfferedTable,
+        OfferEntry,
+        OfferRequest,
+        OwnOffer,
+        PooledQueryEntry,
+    )
 
 SQL_SHOWN: Final = 80
 _RISK_OF_LEAVE: Final = (
@@ -53,7 +59,7 @@ _STATES: Final = {
 _STATE_LABELS: Final = {"": "not requested", "waits": "waiting", "left": "sent"}
 """Display labels for response states in the query list. States that are not listed are printed unchanged."""
 
-Columns = Annotated[
+ColumnMappingOption = Annotated[
     list[str] | None,
     option(
         "NAME=YOURS",
@@ -62,7 +68,7 @@ Columns = Annotated[
         "--column",
     ),
 ]
-Values = Annotated[
+ValueMappingOption = Annotated[
     list[str] | None,
     option(
         "NAME:YOURS=THEIRS",
@@ -72,7 +78,7 @@ Values = Annotated[
         "--value",
     ),
 ]
-Lacks = Annotated[
+WithoutColumnsOption = Annotated[
     list[str] | None,
     option(
         "NAME",
@@ -81,10 +87,10 @@ Lacks = Annotated[
         "--without",
     ),
 ]
-Encoding = Annotated[
+EncodingOption = Annotated[
     str, option("NAME", "Encoding to use if a CSV file is not valid UTF-8. Defaults to cp1252.", "--encoding")
 ]
-TimeZone = Annotated[
+TimeZoneOption = Annotated[
     str,
     option(
         "ZONE",
@@ -92,7 +98,7 @@ TimeZone = Annotated[
         "--time-zone",
     ),
 ]
-MakesCut = Annotated[
+CutOption = Annotated[
     bool,
     flag(
         "--cut",
@@ -100,7 +106,7 @@ MakesCut = Annotated[
         " table again.",
     ),
 ]
-LetGo = Annotated[
+ReleaseWithheldOption = Annotated[
     str,
     option(
         "QUERY",
@@ -115,7 +121,7 @@ LetGo = Annotated[
 app = new_app()
 
 
-class _MisfitsError(Refused):
+class _TableMismatchError(RequestRefusedError):
     of_lines = True
 
 
@@ -150,7 +156,7 @@ WithdrawOption = Annotated[
 ShowOption = Annotated[
     str, option("QUERY", "Show a query and everything that was sent in response.", "--show")
 ]
-LeastGroupOption = Annotated[
+MinGroupSizeOption = Annotated[
     int,
     number(
         0,
@@ -192,13 +198,13 @@ def offer(
     at: CommonOptions,
     source: SourceArgument = "",
     name: NameOption = "",
-    cut: MakesCut = False,
-    column: Columns = None,
-    value: Values = None,
-    without: Lacks = None,
-    encoding: Encoding = "",
-    time_zone: TimeZone = "",
-    least_group: LeastGroupOption = 0,
+    cut: CutOption = False,
+    column: ColumnMappingOption = None,
+    value: ValueMappingOption = None,
+    without: WithoutColumnsOption = None,
+    encoding: EncodingOption = "",
+    time_zone: TimeZoneOption = "",
+    least_group: MinGroupSizeOption = 0,
     approval: ApprovalOption = "",
     asker: RequesterOption = None,
     per_day: PerDayOption = 0,
@@ -210,7 +216,7 @@ def offer(
     yes: Annotated[
         bool, flag("--yes", "With --accept-loss or --release-withheld: skip the confirmation prompt.")
     ] = False,
-    let_go: LetGo = "",
+    let_go: ReleaseWithheldOption = "",
     key: Annotated[Path | None, option("FILE", "With --release-withheld: your private key.", "--key")] = None,
     credential: Annotated[
         str, option("CREDENTIAL", "With --release-withheld: your credential.", "--credential")
@@ -228,7 +234,7 @@ def offer(
     The node must be running, with Comity's `tables` and `duckdb` pip extras installed.
     """
     from comity.node.client import NodeClient
-    from comity.node.client.pool_schemas import OfferForm
+    from comity.node.client.pool_schemas import OfferRequest
 
     if sum(map(bool, (source, question, withdraw, accept_loss, let_go))) > 1:
         raise ConfigError(
@@ -245,7 +251,9 @@ def offer(
         columns = dict(_split_option("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
         file, asset = _file_and_asset(source)
         values = _parse_value_mappings(value or [])
-        form = OfferForm(name.lower() or _table_for(at, source), file, asset, columns, values, without or [])
+        form = OfferRequest(
+            name.lower() or _table_for(at, source), file, asset, columns, values, without or []
+        )
         form = replace(form, cut=cut, encoding=encoding, time_zone=time_zone or _local_zone())
         strict = replace(form, least_group=least_group, approval=approval, askers=asker or [])
         _offer(at, client, replace(strict, questions_per_day=per_day, days=days))
@@ -331,7 +339,7 @@ def _file_and_asset(source: str) -> tuple[str, str]:
     return (str(path), "") if version is None else (str(path.resolve()), version.asset)
 
 
-def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:
+def _offer(at: CommonOptions, client: NodeClient, form: OfferRequest) -> None:
     from comity.node.client import NodeError, pool_client
 
     before = _own_entry(at, form.table)
@@ -340,7 +348,7 @@ def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:
             offered = pool_client.offer(client, form)
         except NodeError as exc:
             if exc.code == "offer_refused":
-                raise _MisfitsError(exc.code, exc.message, hint=exc.hint) from None
+                raise _TableMismatchError(exc.code, exc.message, hint=exc.hint) from None
             raise
     if before is not None and (dropped := _dropped_options(before, offered.entry)):
         warn(
@@ -404,7 +412,7 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
 
 
-def _option_lines(form: OfferForm) -> list[str]:
+def _option_lines(form: OfferRequest) -> list[str]:
     options = [f"--column {word(f'{name}={own}')}" for name, own in form.columns.items()]
     for name, values in form.values.items():
         options += [f"--value {word(f'{name}:{own}={agreed}')}" for own, agreed in values.items()]
@@ -425,12 +433,16 @@ def _withdraw_or_accept_loss(
     at: CommonOptions, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool
 ) -> None:
     from comity.node.client import pool_client
-    from comity.node.client.pool_schemas import OfferChange
+    from comity.node.client.pool_schemas import OfferChangeRequest
 
     if accept_loss and not yes:
         _require_accepted(at, _RISK_OF_LOSS)
     with work("updating the offer", as_json=at.as_json):
-        change = OfferChange(withdraw, "withdraw") if withdraw else OfferChange(accept_loss, "accept_loss")
+        change = (
+            OfferChangeRequest(withdraw, "withdraw")
+            if withdraw
+            else OfferChangeRequest(accept_loss, "accept_loss")
+        )
         offered = pool_client.change_offer(client, change)
     text = (
         f"Withdrew the offer for {withdraw}. No more responses will be sent, but requesters keep the"
@@ -485,7 +497,7 @@ def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
     show(msgspec.to_builtins({"offers": offers, "questions": questions, "cut": is_cut}), at.as_json, say)
 
 
-def _state_in_list(asked: QuestionEntry) -> str:
+def _state_in_list(asked: PooledQueryEntry) -> str:
     label = _STATE_LABELS.get(asked.state, asked.state)
     return f"sent; newer response: {label}" if asked.left and asked.state != "left" else label
 
@@ -495,7 +507,7 @@ def _shorten_sql(sql: str) -> str:
     return line if len(line) <= SQL_SHOWN else f"{line[:SQL_SHOWN]}..."
 
 
-def _question(client: NodeClient, beginning: str) -> QuestionEntry:
+def _question(client: NodeClient, beginning: str) -> PooledQueryEntry:
     from comity.node.client import pool_client
 
     entries = pool_client.questions(client, 2, beginning) if re.fullmatch("[0-9a-f]{1,64}", beginning) else []
@@ -507,11 +519,11 @@ def _question(client: NodeClient, beginning: str) -> QuestionEntry:
     return entries[0]
 
 
-def _show(at: CommonOptions, client: NodeClient, asked: QuestionEntry) -> None:
+def _show(at: CommonOptions, client: NodeClient, asked: PooledQueryEntry) -> None:
     from comity.node.client import NodeError, pool_client
-    from comity.protocol.pooling.display_tables import FigureTable
+    from comity.protocol.pooling.display_tables import DisplayTable
 
-    left: dict[str, FigureTable | str] = {}
+    left: dict[str, DisplayTable | str] = {}
     for version in asked.left:
         try:
             left[version] = pool_client.figures(client, version)
@@ -522,7 +534,7 @@ def _show(at: CommonOptions, client: NodeClient, asked: QuestionEntry) -> None:
         out.print(
             f"{asked.asker} queried {', '.join(asked.sites)} at {minute(asked.at)}, for {asked.purpose}:"
         )
-        out.print(*(Verbatim(f"| {line}") for line in asked.sql.splitlines()))
+        out.print(*(VerbatimText(f"| {line}") for line in asked.sql.splitlines()))
         reason = for_coalition(asked.reason, asked.coalition_name)
         answer = (
             "An earlier response has been sent. A newer response"
@@ -547,7 +559,9 @@ def _show(at: CommonOptions, client: NodeClient, asked: QuestionEntry) -> None:
     show(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, say)
 
 
-def _let_go(at: CommonOptions, asked: QuestionEntry, key: Path | None, credential: str, *, yes: bool) -> None:
+def _let_go(
+    at: CommonOptions, asked: PooledQueryEntry, key: Path | None, credential: str, *, yes: bool
+) -> None:
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.signing.context import now
     from comity.protocol.bodies.execution import Observation

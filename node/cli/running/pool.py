@@ -12,7 +12,7 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, STATUSES
 from comity.node.cli.terminal.formatting import minute, short
-from comity.node.cli.terminal.invocation import Verbatim
+from comity.node.cli.terminal.invocation import VerbatimText
 from comity.node.cli.terminal.options import (
     CommonOptions,
     ForceOption,
@@ -24,14 +24,14 @@ from comity.node.cli.terminal.options import (
     require_free,
 )
 from comity.node.cli.terminal.output import Console, print_json, show, show_lines, table, tell
-from comity.node.client.problems import Refused, first_of
+from comity.node.client.problems import RequestRefusedError, first_of
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
-    from comity.node.client.pool_schemas import OfferedTable, SiteAnswer
-    from comity.steps.pooling.requester import Outcome, PoolRequest
+    from comity.node.client.pool_schemas import CollectResponse, OfferedTable
+    from comity.steps.pooling.requester import PoolOptions, PoolResult
 
 ROWS_SHOWN: Final = 200
 """Rows that are printed if the result also goes to a file."""
@@ -173,7 +173,7 @@ def pool(
         _explain(at, client, sql, chosen, notes)
         return
     place = requester.table_for(asset, None)
-    request = requester.PoolRequest(
+    request = requester.PoolOptions(
         sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place, notes=notes
     )
     _pool(at, client, request, out, proof)
@@ -206,13 +206,13 @@ def _client(at: CommonOptions) -> NodeClient:
 
 
 def _pool(
-    at: CommonOptions, client: NodeClient, request: PoolRequest, out: Path | None, proof: Path | None
+    at: CommonOptions, client: NodeClient, request: PoolOptions, out: Path | None, proof: Path | None
 ) -> None:
     from comity.steps.lifecycle.errors import StepDeferred, StepError
     from comity.steps.pooling import requester
     from comity.steps.pooling.result_table import write_result
 
-    def say_answer(site: str, answer: SiteAnswer) -> None:
+    def say_answer(site: str, answer: CollectResponse) -> None:
         if not at.as_json:
             tell(requester.site_state_text(site, answer))
 
@@ -229,7 +229,7 @@ def _pool(
         tell(f"{str(exc).removesuffix('.')}. {hint}")
         raise typer.Exit(DEFERRED) from exc
     except StepError as exc:
-        raise exc.node_error or Refused(next(iter(exc.codes), "not_permitted"), str(exc)) from exc
+        raise exc.node_error or RequestRefusedError(next(iter(exc.codes), "not_permitted"), str(exc)) from exc
     lines = [
         (
             f"Recorded the result as version {short(outcome.version)}. The participating sites are among its"
@@ -260,7 +260,7 @@ def _fingerprint(bundle: bytes) -> str:
     return fingerprint(roots_at(decode_bundle(bundle).epochs, -1)).hex()
 
 
-def _as_json(outcome: Outcome) -> dict[str, Any]:
+def _as_json(outcome: PoolResult) -> dict[str, Any]:
 
     return {
         "question": outcome.question.question,
@@ -274,7 +274,7 @@ def _as_json(outcome: Outcome) -> dict[str, Any]:
     }
 
 
-def _say(out: Console, outcome: Outcome, lines: list[str], *, is_cut: bool) -> None:
+def _say(out: Console, outcome: PoolResult, lines: list[str], *, is_cut: bool) -> None:
     result = outcome.result
     rows = result.texts[:ROWS_SHOWN] if is_cut else result.texts
     table(out, result.headings, rows, "The result has no rows.")
@@ -296,7 +296,7 @@ def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str],
         gives = f"would return aggregates that cover at least {offer.least_group} people{approval}"
         sites[offer.site] = f"would decline: {reason}" if reason else gives
     sites = {site: sites.get(site, "does not offer the table") for site in chosen or sites}
-    lines = ["Each site would run:", *(Verbatim(f"  {line}") for line in text.splitlines()), ""]
+    lines = ["Each site would run:", *(VerbatimText(f"  {line}") for line in text.splitlines()), ""]
     lines += [f"{site} {words}." for site, words in sites.items()] or ["No site offers the table yet."]
     value = {"sql": text, "plan": msgspec.to_builtins(compiled.plan), "sites": sites}
     show_lines(value, at.as_json, *lines, *notes, "Nothing was sent.")

@@ -18,7 +18,7 @@ from comity.protocol.serialization.name_escaping import AssetName, assets_as_wri
 
 if TYPE_CHECKING:
     from comity.node.client.share_schemas import ShareRecipient, ShareState
-    from comity.node.node_dir.node_directory import Home
+    from comity.node.node_dir.node_directory import NodeDirectory
 
 app = new_app()
 
@@ -70,13 +70,13 @@ def share(
     The node must be running.
     """
     from comity.node.client import NodeClient, share_client
-    from comity.node.client.share_schemas import ShareForm
+    from comity.node.client.share_schemas import ShareRequest
 
     if not asset and (to or stop):
         raise ConfigError("--to and --stop require an asset:", command="comity share ASSET")
     client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
     if asset:
-        states = share_client.change_share(client, ShareForm(asset, to or [], stop))
+        states = share_client.change_share(client, ShareRequest(asset, to or [], stop))
     else:
         states = share_client.shares(client)
     lines = [line for state in states for line in ("", *_lines(state))][1:]
@@ -87,7 +87,7 @@ def share(
     show_lines(msgspec.to_builtins(states), at.as_json, *lines or nothing, *incoming)
 
 
-def _format_incoming(home: Home) -> Iterator[str]:
+def _format_incoming(home: NodeDirectory) -> Iterator[str]:
     """List the assets that partners share with this organization, or have stopped sharing."""
     from comity.node.core.partner_listings import index_terms
     from comity.node.node_dir.share_state import read_partner_shares, shared_by_partners

@@ -113,7 +113,7 @@ _USAGE_ERROR: Any = typer.BadParameter.__mro__[1]
 """The exception for a wrong option. Its module depends on the release of Typer."""
 
 
-class Commands(TyperGroup):
+class RootCommandGroup(TyperGroup):
     """All commands. With `--json` a wrong option is reported as JSON, like any other error."""
 
     def invoke(self, ctx: Any) -> Any:

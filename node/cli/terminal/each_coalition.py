@@ -12,11 +12,11 @@ from comity.node.client import NotFoundError
 from comity.node.client.coalition_choice import label, present
 from comity.node.coalition.memberships import coalition_problems, home_coalitions
 from comity.node.core.covered_assets import OUT
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 
 
-def run_in_each(home: Home, command: Callable[[str], None]) -> None:
+def run_in_each(home: NodeDirectory, command: Callable[[str], None]) -> None:
     """Run a command with the id of each coalition that the organization takes part in. The worst status counts.
 
     Raises:

@@ -12,7 +12,7 @@ import typer
 
 from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.output import print_json
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.messages.escaping import visible
 from comity.protocol.errors import (
     ComityError,
@@ -120,7 +120,7 @@ def described(exc: ComityError) -> tuple[str, str, str]:
     """Return code, message and hint of an error."""
     from comity.node.client import NodeError
 
-    if isinstance(exc, NodeError | Refused):
+    if isinstance(exc, NodeError | RequestRefusedError):
         return exc.code, exc.message, exc.hint
     if isinstance(exc, VerificationError):
         return exc.reason, str(exc), ""
@@ -134,15 +134,20 @@ def described(exc: ComityError) -> tuple[str, str, str]:
 
 
 def status_of(exc: ComityError) -> int:
-    from comity.node.client import FormInvalidError, NodeUnreachableError, RoleForbiddenError, TokenWrongError
+    from comity.node.client import (
+        InvalidRequestError,
+        InvalidTokenError,
+        NodeUnreachableError,
+        RoleForbiddenError,
+    )
     from comity.node.client.coalition_choice import UNDECIDED, UNKNOWN
     from comity.node.launching.dagster_webserver import OrchestratorUnreachableError
 
     if isinstance(exc, NodeUnreachableError | OrchestratorUnreachableError | DeviceError):
         return UNREACHABLE
-    if isinstance(exc, ConfigError | StoreError | TokenWrongError | RoleForbiddenError):
+    if isinstance(exc, ConfigError | StoreError | InvalidTokenError | RoleForbiddenError):
         return USAGE
-    if isinstance(exc, FormInvalidError) and exc.code == FormInvalidError.default_code:
+    if isinstance(exc, InvalidRequestError) and exc.code == InvalidRequestError.default_code:
         return USAGE
     if described(exc)[0] in (UNDECIDED, UNKNOWN):
         return USAGE

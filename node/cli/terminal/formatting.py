@@ -10,7 +10,7 @@ from comity.protocol.serialization.name_escaping import parts_of
 if TYPE_CHECKING:
     from comity.node.cli.terminal.output import Console
     from comity.node.client.code_schemas import CodeStatement
-    from comity.node.client.responses import RequestFact, Term
+    from comity.node.client.responses import ReasonEntry, RequestFact
 
 
 def counted(number: int, noun: str) -> str:
@@ -47,12 +47,12 @@ def own_name(asset: str, own: str) -> str:
     return asset if "." in first or "*" in first else name
 
 
-def term(form: Term) -> str:
+def term(form: ReasonEntry) -> str:
     """Return a cause, a need or an obligation of an answer as text for people."""
-    from comity.node.client.step_schemas import TermForm
+    from comity.node.client.step_schemas import CodedReason
     from comity.node.messages.reason_text import spelled
 
-    return spelled(TermForm(form["code"], form["parameters"], form["rule"], form["message"]))
+    return spelled(CodedReason(form["code"], form["parameters"], form["rule"], form["message"]))
 
 
 def statement_text(row: CodeStatement) -> str:

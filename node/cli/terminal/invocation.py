@@ -15,7 +15,7 @@ from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, compl
 from comity.protocol.errors import ComityError
 
 if TYPE_CHECKING:
-    from comity.node.node_dir.node_directory import Home
+    from comity.node.node_dir.node_directory import NodeDirectory
 
 _TELL_THEMSELVES: Final = frozenset(
     {"coalition join", "config check", "node doctor", "node start", "node status"}
@@ -34,7 +34,7 @@ class RunningCommand:
     """
 
     names: frozenset[str] = frozenset()
-    home: Home | None = None
+    home: NodeDirectory | None = None
     is_local: bool = False
     warned: set[str] = field(default_factory=set[str])
 
@@ -43,7 +43,7 @@ class RunningCommand:
         return not self.names.isdisjoint(LOOKING)
 
 
-class Verbatim(str):
+class VerbatimText(str):
     """A line with texts of users, in which nothing is completed."""
 
     __slots__ = ()
@@ -62,7 +62,7 @@ def running() -> RunningCommand:
 
 def as_typed(text: str) -> str:
     """Complete the commands in a text. Comments in rules stay as they are."""
-    if isinstance(text, Verbatim) or "comity " not in text or text.lstrip().startswith(("//", "#")):
+    if isinstance(text, VerbatimText) or "comity " not in text or text.lstrip().startswith(("//", "#")):
         return text
     now = running()
     if now.is_local and (home := now.home) is not None:
@@ -70,7 +70,7 @@ def as_typed(text: str) -> str:
     return completed(text, NEED_COALITION, "--coalition", lambda: _label(now.home))
 
 
-def _label(home: Home | None) -> str:
+def _label(home: NodeDirectory | None) -> str:
     """The word that chooses the coalition; a placeholder if none is meant; empty if no word is needed."""
     from comity.node.client.coalition_choice import label, present
     from comity.node.node_dir.node_directory import find_home
@@ -102,7 +102,7 @@ def local_home(given: Path | None) -> Path | None:
     return node.home if node is not None else None
 
 
-def warnings_of(home: Home) -> list[str]:
+def warnings_of(home: NodeDirectory) -> list[str]:
     """Return a warning for each coalition that is out, once in each command."""
     now = running()
     if not home.has_several or not now.names.isdisjoint(_TELL_THEMSELVES):

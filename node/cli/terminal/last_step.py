@@ -6,14 +6,14 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from comity.node.client import InputForm, NodeClient, NotFoundError, StepForm
+from comity.node.client import InputSpec, NodeClient, NotFoundError, StepRequest
 from comity.node.signing.step_options import StepOptions, step_form
 
 if TYPE_CHECKING:
-    from comity.node.client.version_responses import MadeVersion
+    from comity.node.client.version_responses import LineageVersion
 
 
-def newest_lineage(client: NodeClient, asset: str) -> list[MadeVersion]:
+def newest_lineage(client: NodeClient, asset: str) -> list[LineageVersion]:
     """The version that was made last, of any partition, and then its ancestors."""
     try:
         answer: Any = client.lineage(asset)
@@ -25,10 +25,10 @@ def newest_lineage(client: NodeClient, asset: str) -> list[MadeVersion]:
     return list(answer["actuations"])
 
 
-def same_step(asset: str, versions: list[MadeVersion]) -> StepForm:
+def same_step(asset: str, versions: list[LineageVersion]) -> StepRequest:
     newest = versions[0]
     inputs = [
-        InputForm(read["asset"], read["partition"])
+        InputSpec(read["asset"], read["partition"])
         for read in versions
         if read["actuation"] in newest["inputs"]
     ]

@@ -15,7 +15,7 @@ from comity.node.cli.terminal.time_options import seconds_of
 from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.list_filters import Listed, Selection
+    from comity.node.client.list_filters import ListFilter, ListPage
     from comity.node.client.node_client import ListName
 
 _PLACE: Final = re.compile(r"[0-9]{9,}(-[0-9a-f]+)?(,.*)?")
@@ -30,11 +30,11 @@ REQUESTS_MAX: Final = 50
 """Requests for one page, if few entries match: 100,000 records that are looked through, in some seconds."""
 
 
-def selection_of(at: ListOptions) -> Selection:
+def selection_of(at: ListOptions) -> ListFilter:
     """The entries that a command was asked for."""
-    from comity.node.client.list_filters import Selection
+    from comity.node.client.list_filters import ListFilter
 
-    return Selection(
+    return ListFilter(
         since=seconds_of("--since", at.since),
         before=at.before if _PLACE.fullmatch(at.before) else str(seconds_of("--before", at.before) or ""),
         asset=at.asset,
@@ -55,7 +55,7 @@ def assets_wanted(at: ListOptions) -> str:
     return whole_pattern(at.asset, member=hand.config().member, domains=hand.domains(), of_everybody=True)
 
 
-def page_of(at: ListOptions, name: ListName) -> Listed:
+def page_of(at: ListOptions, name: ListName) -> ListPage:
     """The entries of a list that a command was asked for, at most one page."""
     chosen = selection_of(at)
     reader = at.hand().reader()
@@ -70,7 +70,7 @@ def page_of(at: ListOptions, name: ListName) -> Listed:
     return page
 
 
-def _unknown_filter_warnings(at: ListOptions, name: ListName, chosen: Selection) -> list[str]:
+def _unknown_filter_warnings(at: ListOptions, name: ListName, chosen: ListFilter) -> list[str]:
     """Warnings about options that match no entry because nothing here has that name."""
     if chosen == replace(chosen, asset="", data_class="", person="", member=""):
         return []
@@ -92,13 +92,13 @@ def _unknown_filter_warnings(at: ListOptions, name: ListName, chosen: Selection)
     return warnings + unknown_person(hand, chosen.person)
 
 
-def show_list(page: Listed, at: ListOptions, people: Callable[[Console], None]) -> None:
+def show_list(page: ListPage, at: ListOptions, people: Callable[[Console], None]) -> None:
     """Print a list, and say which entries are not in it."""
     show(page.rows, at.as_json, people)
     say_left_out(page, at)
 
 
-def say_left_out(page: Listed, at: ListOptions) -> None:
+def say_left_out(page: ListPage, at: ListOptions) -> None:
     """Say in one line how many entries were left out. With `--json` the error output says it.
 
     If the options match no entry, the line repeats them, so that nobody takes the list for empty.
@@ -135,7 +135,7 @@ def _options_of(at: ListOptions) -> list[str]:
 
 
 def show_listed(
-    page: Listed,
+    page: ListPage,
     at: ListOptions,
     columns: Sequence[str],
     cells: Callable[[Any], Sequence[object]],

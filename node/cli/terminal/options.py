@@ -14,7 +14,7 @@ from comity.node.cli.terminal.output import warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
 
 def option(metavar: str, text: str, *names: str) -> Any:
@@ -171,12 +171,12 @@ DraftTaxonomyOption = Annotated[
 ]
 
 
-def hand_of(home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
+def hand_of(home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> SigningContext:
     """The home that a command works with."""
-    from comity.node.signing.context import Hand
+    from comity.node.signing.context import SigningContext
 
     local = invocation.local_home(home)
-    hand = replace(Hand.of(local or home, passphrase_file, coalition), resumes=True)
+    hand = replace(SigningContext.of(local or home, passphrase_file, coalition), resumes=True)
     invocation.running().home, invocation.running().is_local = hand.home, local is not None
     warn(invocation.warnings_of(hand.home), strict=False)
     return hand
@@ -195,7 +195,7 @@ class CommonOptions:
         """Whether a person is there to answer a question."""
         return not self.as_json and sys.stdin.isatty()
 
-    def hand(self, passphrase_file: Path | None = None) -> Hand:
+    def hand(self, passphrase_file: Path | None = None) -> SigningContext:
         """The home that the command works with."""
         return hand_of(self.home, passphrase_file, self.coalition)
 
@@ -207,7 +207,7 @@ class SigningOptions(CommonOptions):
     organization_key: OrganizationKeyOption = None
     passphrase_file: PassphraseOption = None
 
-    def hand(self, passphrase_file: Path | None = None) -> Hand:
+    def hand(self, passphrase_file: Path | None = None) -> SigningContext:
         """The home that the command works with, and the passphrase of its keys."""
         return hand_of(self.home, passphrase_file or self.passphrase_file, self.coalition)
 

@@ -92,7 +92,7 @@ def table(out: Console, columns: Sequence[str], rows: Iterable[Sequence[object]]
         out.print(empty)
         return
     for line in table_lines([columns, *cells], out.width):
-        out.print(invocation.Verbatim(line))
+        out.print(invocation.VerbatimText(line))
 
 
 def show_rows(

@@ -9,10 +9,10 @@ from comity.node.cli.terminal.options import option
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 
-Since = Annotated[
+SinceOption = Annotated[
     str, option("TIME", "Start of the period (UTC), such as 2026-11-01 or 2026-11-01T18:00:00.")
 ]
-Until = Annotated[
+UntilOption = Annotated[
     str, option("TIME", "End of the period (inclusive), as a date or timestamp. Defaults to now.")
 ]
 

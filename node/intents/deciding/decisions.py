@@ -40,12 +40,12 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from comity.attestation.evaluation.claims import permitted_classes
-from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.state_machines.requester import PermitNarrowed
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import StepAnswer, StepForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, together
 from comity.node.derived_state import step_responses
@@ -58,8 +58,8 @@ from comity.node.derived_state.shares import sharing_coalitions
 from comity.node.intents.deciding import intent_submission, joint_decision
 from comity.node.intents.deciding.follow_up_intents import continued, note_second
 from comity.node.intents.deciding.joint_decision import (
-    CoalitionAnswer,
-    Place,
+    CoalitionDecision,
+    OutputKey,
 )
 from comity.node.intents.drafting.coalition_drafts import (
     CoalitionDraft,
@@ -68,12 +68,12 @@ from comity.node.intents.drafting.coalition_drafts import (
     is_step_in_audit_mode,
     shares_in_one_way,
 )
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, realm_foreseen
 from comity.node.intents.drafting.drafts import (
     case_of,
 )
 from comity.node.intents.drafting.filter_lists import require_lists_of_step, with_lists
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.execution_modes import way_in
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -82,7 +82,7 @@ LinkedIntents: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
 
 
-def submit(core: CoalitionCore, form: StepForm, defaults: Defaults) -> StepAnswer:
+def submit(core: CoalitionCore, form: StepRequest, defaults: StepDefaults) -> StepResponse:
     """File the intents of a step, or find those that it resumes. If one cannot be drafted, none is filed.
 
     Raises:
@@ -112,10 +112,12 @@ def _require_member(core: CoalitionCore) -> None:
     member, epoch = core.identity.member, core.holdings.epoch
     if member not in epoch.members:
         message = f"{member} has left the coalition and is not a member as of epoch {epoch.number}."
-        raise Refused("member_left", message, 409, "To list the members, run: comity coalition show")
+        raise RequestRefusedError(
+            "member_left", message, 409, "To list the members, run: comity coalition show"
+        )
 
 
-def _nothing_to_decide(core: CoalitionCore, form: StepForm) -> StepAnswer:
+def _nothing_to_decide(core: CoalitionCore, form: StepRequest) -> StepResponse:
     """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
     if form.outputs:
         return step_responses.UNGOVERNED
@@ -132,11 +134,13 @@ def _nothing_to_decide(core: CoalitionCore, form: StepForm) -> StepAnswer:
     )
 
 
-def _obligations_foreseen(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Iterator[Obligation]:
+def _obligations_foreseen(
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+) -> Iterator[Obligation]:
     """The obligations that this organization's own votes on a step would have now."""
     for part in drafted(core, form, defaults):
         judged = judge(case_of(part.core, part.chosen.draft))
-        if not isinstance(judged, Fault):
+        if not isinstance(judged, EvaluationFault):
             for judged_class in judged.classes:
                 yield from judged_class.outcome.obligations
 
@@ -159,7 +163,7 @@ def withdraw_undecided(linked: LinkedIntents) -> None:
             intent_submission.withdraw(coalition, intent)
 
 
-def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
+def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepResponse:
     """The answer to a step, from the standing of all of its intents. It may write, as the module describes.
 
     Raises:
@@ -168,7 +172,7 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     linked = [(holder, step_responses.tracked_intent(holder, own)) for holder, own in together(core, intent)]
     with_assets = by_asset or len(linked) > 1
     decided = [
-        CoalitionAnswer(
+        CoalitionDecision(
             holder, tracked, step_responses.answer(holder, tracked.intent.id, by_asset=with_assets)
         )
         for holder, tracked in linked
@@ -179,13 +183,13 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     return _with_sealed(met, decided) if met.outcome in step_responses.PERMITTED else met
 
 
-def _with_sealed(met: StepAnswer, decided: Sequence[CoalitionAnswer]) -> StepAnswer:
+def _with_sealed(met: StepResponse, decided: Sequence[CoalitionDecision]) -> StepResponse:
     """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys.
 
     For a closed export, it also names the inputs that are closed exports in any coalition.
     """
     outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
-    read_by_all: list[tuple[CoalitionCore, VerifiedRecord[Actuation]]] = []
+    read_by_all: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
     for decision in decided:
         intent, permit = decision.tracked.intent, decision.tracked.standing_permit
         if permit is not None:
@@ -205,7 +209,7 @@ def _with_sealed(met: StepAnswer, decided: Sequence[CoalitionAnswer]) -> StepAns
     )
 
 
-def _shared_outputs(met: StepAnswer, core: CoalitionCore) -> list[str]:
+def _shared_outputs(met: StepResponse, core: CoalitionCore) -> list[str]:
     """The outputs that are shared. Partners get no version of a preview, a sample or a dry run."""
     if met.apart or met.way != "staged":
         return []
@@ -214,7 +218,7 @@ def _shared_outputs(met: StepAnswer, core: CoalitionCore) -> list[str]:
     )
 
 
-def _apply_meet(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
+def _apply_meet(decided: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
     """The meet of several answers, after the records of each coalition were brought in line with it."""
     met = joint_decision.answer_of(decided, by_asset=by_asset)
     if met.outcome == "refuse":
@@ -227,7 +231,7 @@ def _apply_meet(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAn
     return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
 
 
-def _inputs_verified(decided: Sequence[CoalitionAnswer]) -> list[str]:
+def _inputs_verified(decided: Sequence[CoalitionDecision]) -> list[str]:
     """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
     named, crossed, outputs = set[str](), set[str](), set[str]()
     for decision in decided:
@@ -249,7 +253,7 @@ def deciders_of(linked: LinkedIntents, asset: str) -> LinkedIntents:
         asked = coalition.holdings.get(intent, Intent)
         if asked is None and len(linked) > 1:
             message = "A coalition that governs this step is unavailable or does not have the step's intent."
-            raise Refused(
+            raise RequestRefusedError(
                 "governance_missing", message, 503, "To diagnose the problem, run: comity node doctor"
             )
         if asked is not None and any(group.asset == asset for group in asked.body.classes):
@@ -257,19 +261,19 @@ def deciders_of(linked: LinkedIntents, asset: str) -> LinkedIntents:
     return deciders or linked[:1]
 
 
-def require_permitted(linked: LinkedIntents, place: Place) -> None:
+def require_permitted(linked: LinkedIntents, place: OutputKey) -> None:
     """Check that all coalitions of a step permit an output, and narrow their permits. One permit speaks for itself.
 
     Raises:
         Refused: `not_permitted`, `not_found`.
     """
     if len(linked) > 1 and place not in joint_decision.places_of(answer(*linked[0]).outputs):
-        raise Refused(
+        raise RequestRefusedError(
             "not_permitted", f"{place[0]} has not been permitted by every coalition that governs it."
         )
 
 
-def _governed_names(core: CoalitionCore, form: StepForm) -> list[str]:
+def _governed_names(core: CoalitionCore, form: StepRequest) -> list[str]:
     """The whole ids of a step's governed inputs. Nothing vouches for those that are in audit mode."""
     governance, observed = core.holdings.governance(), core.read_audit_mode()
     names = {asset_id(core, entry.asset) for entry in form.inputs}

@@ -14,11 +14,16 @@ from typing import Final
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evaluation.evaluation_context import Case, Fault, Judgement
+from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.evaluation.inherited_classes import classes_given, packed
-from comity.attestation.evaluation.lineage import Input
-from comity.attestation.evaluation.unblocking_needs import Explanation, explain, merge_assumed, supposing
+from comity.attestation.evaluation.lineage import VerifiedInput
+from comity.attestation.evaluation.unblocking_needs import (
+    DeferralExplanation,
+    explain,
+    merge_assumed,
+    supposing,
+)
 from comity.attestation.evaluation.weighting import ONE
 from comity.attestation.policy.count_lint import (
     classed_as_count,
@@ -27,16 +32,16 @@ from comity.attestation.policy.count_lint import (
     looks_like_count,
     person_doubt,
 )
-from comity.node.client.problems import Refused, format_clause
+from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import (
-    ExplainAnswer,
-    InputForm,
+    AssetWeight,
+    CodedReason,
+    ExplainResponse,
+    InputSpec,
     PermittedOutput,
-    StepForm,
     StepOutcome,
-    TermForm,
-    Weighed,
-    WeightTerm,
+    StepRequest,
+    WeightComponent,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
@@ -46,17 +51,17 @@ from comity.node.derived_state.code_reviews import detailed_needs
 from comity.node.derived_state.evidence import foreseen
 from comity.node.derived_state.step_responses import PERMITTED, claimed_outputs, way_sentence
 from comity.node.derived_state.undeclared_columns import with_ended
-from comity.node.intents.deciding.joint_decision import Place, distinct, met_outputs
+from comity.node.intents.deciding.joint_decision import OutputKey, distinct, met_outputs
 from comity.node.intents.drafting.coalition_drafts import shares
 from comity.node.intents.drafting.column_annotations import with_notes
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.drafts import case_of, columns_made, missing_inputs
 from comity.node.intents.drafting.execution_modes import ChosenDraft, draft_least_harmful, outcome_of
 from comity.node.intents.drafting.filter_lists import require_lists_of_step, with_lists
 from comity.node.messages.coded_reasons import cause_form, need_form
 from comity.node.messages.reason_text import cause_sentence, need_sentence
-from comity.protocol.bodies.execution import Actuation, Claim, Content, ItemClass, Metering
-from comity.protocol.bodies.outcome import Mode, Obligation, union
+from comity.protocol.bodies.execution import Claim, Content, MaterializationRecord, Metering, PartitionGroup
+from comity.protocol.bodies.outcome import Obligation, OutcomeKind, union
 from comity.protocol.decision_inputs import extracts
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
@@ -74,13 +79,13 @@ _WAITING: Final = frozenset({"input_without_lineage", "crossing_not_agreed"})
 
 def explain_step(
     core: CoalitionCore,
-    form: StepForm,
-    defaults: Defaults,
+    form: StepRequest,
+    defaults: StepDefaults,
     reachable: frozenset[str],
     tier: int | None = None,
     *,
     supposes_inputs: bool = False,
-) -> ExplainAnswer:
+) -> ExplainResponse:
     """Explain a step. `core` may be a copy under a draft of policies.
 
     Args:
@@ -93,11 +98,11 @@ def explain_step(
         Refused: the step cannot become an intent.
     """
 
-    def explained(deciding: CoalitionCore, share: StepForm) -> ExplainAnswer:
+    def explained(deciding: CoalitionCore, share: StepRequest) -> ExplainResponse:
         lacking = dict.fromkeys(missing_partitions(deciding, share) if supposes_inputs else ())
         try:
             case, chosen = supposed_case(deciding, share, defaults_in(deciding, defaults), lacking, tier)
-        except Refused as exc:
+        except RequestRefusedError as exc:
             if exc.code != "input_without_lineage":
                 raise
             return _deferral_for(exc, "an input with recorded lineage")
@@ -116,7 +121,7 @@ def explain_step(
         as_read = _with_input_partitions(coalition, as_read)
     try:
         forms = shares(cores, as_read, defaults)
-    except Refused as exc:
+    except RequestRefusedError as exc:
         if exc.code not in _WAITING:
             raise
         return _deferral_for(exc)
@@ -125,12 +130,12 @@ def explain_step(
     if answer.outcome in PERMITTED and core in core.coalitions:
         try:
             require_lists_of_step(core, form, (term for out in answer.outputs for term in out.obligations))
-        except Refused as exc:
+        except RequestRefusedError as exc:
             return _deferral_for(exc)
     return answer
 
 
-def with_possible_inputs(form: StepForm) -> StepForm:
+def with_possible_inputs(form: StepRequest) -> StepRequest:
     """The step with every input slot that an explanation may read.
 
     If an input names no partition, it may stand for any partition of the outputs.
@@ -141,7 +146,7 @@ def with_possible_inputs(form: StepForm) -> StepForm:
     return replace(form, inputs=[*form.inputs, *more])
 
 
-def _with_input_partitions(core: CoalitionCore, form: StepForm) -> StepForm:
+def _with_input_partitions(core: CoalitionCore, form: StepRequest) -> StepRequest:
     """The step with its inputs as an orchestrator would name them.
 
     If an input names no partition and its asset has some, the step reads the partitions of its outputs that are known
@@ -149,7 +154,7 @@ def _with_input_partitions(core: CoalitionCore, form: StepForm) -> StepForm:
     """
     written = {output.partition for output in form.outputs}
     realm = realm_foreseen(core, form.credential, form.ticket)
-    inputs: list[InputForm] = []
+    inputs: list[InputSpec] = []
     for entry in form.inputs:
         heads = standing_heads(core, asset_id(core, entry.asset), realm=realm)
         known = [head.partition for head in heads]
@@ -163,11 +168,11 @@ def _with_input_partitions(core: CoalitionCore, form: StepForm) -> StepForm:
 
 def supposed_case(
     core: CoalitionCore,
-    form: StepForm,
-    defaults: Defaults,
+    form: StepRequest,
+    defaults: StepDefaults,
     supposed: Mapping[str, GovernanceState | None],
     tier: int | None = None,
-) -> tuple[Case, ChosenDraft]:
+) -> tuple[EvaluationContext, ChosenDraft]:
     """The case of a step that is not filed, and the way in which it would work.
 
     Args:
@@ -200,7 +205,7 @@ def supposed_case(
     return replace(case, granted=granted), chosen
 
 
-def missing_partitions(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
+def missing_partitions(core: CoalitionCore, form: StepRequest) -> dict[str, list[str]]:
     """The governed inputs of a step that have no version yet: the missing partitions, by whole asset id."""
     slots = [(entry.asset, entry.partition) for entry in form.inputs]
     realm = realm_foreseen(core, form.credential, form.ticket)
@@ -210,7 +215,7 @@ def missing_partitions(core: CoalitionCore, form: StepForm) -> dict[str, list[st
     return missing
 
 
-def _state_supposed(core: CoalitionCore, case: Case, asset: str) -> GovernanceState:
+def _state_supposed(core: CoalitionCore, case: EvaluationContext, asset: str) -> GovernanceState:
     """The state of an input that was not made yet: its writer owns it, and it has the classes that policy gives it."""
     governance = case.governance
     follows = governance.edition >= Edition.THIRD
@@ -226,9 +231,9 @@ def _state_supposed(core: CoalitionCore, case: Case, asset: str) -> GovernanceSt
     )
 
 
-def _supposed_input(core: CoalitionCore, asset: str, state: GovernanceState) -> Input:
+def _supposed_input(core: CoalitionCore, asset: str, state: GovernanceState) -> VerifiedInput:
     """An input as if it had been made under a permit. Its record is neither kept nor sent, and names no permit."""
-    body = Actuation(
+    body = MaterializationRecord(
         salt=NO_SALT,
         intent=_NOBODY,
         permit=_NOBODY,
@@ -248,10 +253,12 @@ def _supposed_input(core: CoalitionCore, asset: str, state: GovernanceState) -> 
         realm=state.realm,
         governance=state,
     )
-    return Input(version, state)
+    return VerifiedInput(version, state)
 
 
-def counting_warnings(case: Case, group: ItemClass, obligations: Sequence[Obligation]) -> list[str]:
+def counting_warnings(
+    case: EvaluationContext, group: PartitionGroup, obligations: Sequence[Obligation]
+) -> list[str]:
     """Warn if an output probably has counts in a column, or persons, and the obligations count rows instead.
 
     The columns are those of the intent, and those that the policies list for the asset.
@@ -269,17 +276,19 @@ def counting_warnings(case: Case, group: ItemClass, obligations: Sequence[Obliga
 class ReachabilityLimits:
     """The limits on what the reachable members could decide, if each of them judges as this node does."""
 
-    causes: tuple[TermForm, ...] = ()
-    needs: tuple[TermForm, ...] = ()
+    causes: tuple[CodedReason, ...] = ()
+    needs: tuple[CodedReason, ...] = ()
     outcome: StepOutcome | None = None
 
 
 def _answer(
-    core: CoalitionCore, case: Case, explanation: Explanation, reachable: frozenset[str]
-) -> ExplainAnswer:
+    core: CoalitionCore, case: EvaluationContext, explanation: DeferralExplanation, reachable: frozenset[str]
+) -> ExplainResponse:
     judgement = explanation.judgement
-    if isinstance(judgement, Fault):
-        return ExplainAnswer(outcome="defer", causes=[TermForm(judgement.code, message=judgement.detail)])
+    if isinstance(judgement, EvaluationFault):
+        return ExplainResponse(
+            outcome="defer", causes=[CodedReason(judgement.code, message=judgement.detail)]
+        )
     outcomes = [judged.outcome for judged in judgement.classes]
     reach = reach_of(core, judgement, reachable)
     outcome = reach.outcome or outcome_of(judgement)
@@ -288,7 +297,7 @@ def _answer(
         causes += map(cause_form, core.carried.causes(core, case.intent))
     in_words = partial(detailed_needs, core, case.intent, judgements=judgement.classes)
     needs = in_words(map(need_form, union(*(outcome.needs for outcome in outcomes))))
-    return ExplainAnswer(
+    return ExplainResponse(
         outcome=outcome,
         outputs=with_ended(core, _permitted_outputs(case, judgement), case.intent.body.classes, {}),
         causes=[*causes, *reach.causes],
@@ -306,10 +315,10 @@ def _answer(
             for doubt in counting_warnings(case, group, verdict.obligations)
         ],
         weights=[
-            Weighed(
+            AssetWeight(
                 asset=group.asset,
                 ppm=working.judgement.weight,
-                terms=[WeightTerm(*support) for support in working.supports],
+                terms=[WeightComponent(*support) for support in working.supports],
                 checks=list(working.input_checks),
             )
             for group, working in zip(case.intent.body.classes, judgement.working.classes, strict=True)
@@ -317,8 +326,10 @@ def _answer(
     )
 
 
-def _permitted_outputs(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput]:
-    classes = () if isinstance(judgement, Fault) else judgement.classes
+def _permitted_outputs(
+    case: EvaluationContext, judgement: Evaluation | EvaluationFault
+) -> list[PermittedOutput]:
+    classes = () if isinstance(judgement, EvaluationFault) else judgement.classes
     claims = [
         Claim(
             index=index,
@@ -329,41 +340,41 @@ def _permitted_outputs(case: Case, judgement: Judgement | Fault) -> list[Permitt
             live=judged.live,
         )
         for index, judged in enumerate(classes)
-        if judged.outcome.mode.rank >= Mode.RESTRICT.rank
+        if judged.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
     ]
     return claimed_outputs(case.intent.body, claims, case.governance)
 
 
-def reach_of(core: CoalitionCore, judgement: Judgement, reachable: frozenset[str]) -> ReachabilityLimits:
+def reach_of(core: CoalitionCore, judgement: Evaluation, reachable: frozenset[str]) -> ReachabilityLimits:
     """Without a reachable quorum, a step is held. A permitted step is deferred if a live owner is unreachable."""
     epoch = core.holdings.epoch
     present = reachable & set(epoch.members)
     if len(present) < epoch.quorum:
         parameters: dict[str, int | str] = {"votes": len(present), "quorum": epoch.quorum}
-        cause = TermForm("no_quorum", parameters, message=cause_sentence("no_quorum", parameters))
+        cause = CodedReason("no_quorum", parameters, message=cause_sentence("no_quorum", parameters))
         return ReachabilityLimits(causes=(cause,), outcome="held")
     if outcome_of(judgement) not in PERMITTED:
         return ReachabilityLimits()
     silent = sorted({owner for judged in judgement.classes for owner in judged.live} - present)
     if not silent:
         return ReachabilityLimits()
-    causes: list[TermForm] = []
-    needs: list[TermForm] = []
+    causes: list[CodedReason] = []
+    needs: list[CodedReason] = []
     for member in silent:
         named: dict[str, int | str] = {"member": member}
         cause_code = "owner_silent" if member in epoch.members else "owner_departed"
         need = "consent" if member in epoch.members else "membership"
-        causes.append(TermForm(cause_code, named, message=cause_sentence(cause_code, named)))
-        needs.append(TermForm(need, named, message=need_sentence(need, named)))
+        causes.append(CodedReason(cause_code, named, message=cause_sentence(cause_code, named)))
+        needs.append(CodedReason(need, named, message=need_sentence(need, named)))
     return ReachabilityLimits(causes=tuple(causes), needs=tuple(needs), outcome="defer")
 
 
 def _joint_explanation(
-    forms: Mapping[CoalitionCore, StepForm], answers: Sequence[ExplainAnswer]
-) -> ExplainAnswer:
+    forms: Mapping[CoalitionCore, StepRequest], answers: Sequence[ExplainResponse]
+) -> ExplainResponse:
     """The meet of the explanations of a step's shares."""
     if len(answers) <= 1:
-        return answers[0] if answers else ExplainAnswer(outcome="ungoverned")
+        return answers[0] if answers else ExplainResponse(outcome="ungoverned")
     asked = [
         frozenset((asset_id(core, o.asset), o.partition) for o in share.outputs)
         for core, share in forms.items()
@@ -375,7 +386,9 @@ def _joint_explanation(
     lifted = met_outputs(asked, [part.lifted[0] if part.lifted else part.outputs for part in answers])
     return replace(
         answers[0],
-        outcome=_joint_outcome(answers, outputs, is_whole=len(outputs) == len(set[Place]().union(*asked))),
+        outcome=_joint_outcome(
+            answers, outputs, is_whole=len(outputs) == len(set[OutputKey]().union(*asked))
+        ),
         outputs=outputs,
         causes=distinct(cause for part in answers for cause in part.causes),
         needs=distinct(need for part in answers for need in part.needs),
@@ -389,15 +402,15 @@ def _joint_explanation(
     )
 
 
-def _deferral_for(refusal: Refused, advice: str = "") -> ExplainAnswer:
-    cause = TermForm(refusal.code, message=format_clause(refusal.message))
-    return ExplainAnswer(
-        "defer", causes=[cause], needs=[TermForm("input", message=format_clause(advice, refusal.hint))]
+def _deferral_for(refusal: RequestRefusedError, advice: str = "") -> ExplainResponse:
+    cause = CodedReason(refusal.code, message=format_clause(refusal.message))
+    return ExplainResponse(
+        "defer", causes=[cause], needs=[CodedReason("input", message=format_clause(advice, refusal.hint))]
     )
 
 
 def _joint_outcome(
-    answers: Sequence[ExplainAnswer], outputs: Sequence[PermittedOutput], *, is_whole: bool
+    answers: Sequence[ExplainResponse], outputs: Sequence[PermittedOutput], *, is_whole: bool
 ) -> StepOutcome:
     outcomes = {answer.outcome for answer in answers}
     if "held" in outcomes and "refuse" not in outcomes:

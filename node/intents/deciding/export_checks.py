@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.problems import first_of
-from comity.node.client.step_schemas import StepForm, TermForm
+from comity.node.client.step_schemas import CodedReason, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, named_here
 from comity.node.derived_state.exports import is_closed, kind_in, lacks_entry, review_command, sign_for
@@ -14,13 +14,13 @@ from comity.node.intents.deciding.returned_column_tracking import is_of_interest
 from comity.node.intents.drafting.drafts import is_governed
 
 
-def exports_among(core: CoalitionCore, form: StepForm) -> list[str]:
+def exports_among(core: CoalitionCore, form: StepRequest) -> list[str]:
     """The whole ids of the outputs that are exports or seem to be."""
     signs = {asset_id(core, output.asset): output.sign for output in form.outputs}
     return sorted(asset for asset, sign in signs.items() if is_of_interest(core, asset, sign))
 
 
-def open_exports(core: CoalitionCore, form: StepForm) -> Iterator[str]:
+def open_exports(core: CoalitionCore, form: StepRequest) -> Iterator[str]:
     """Warn of the outputs that are `outgoing`, and for which no coalition has `keep`."""
     governing = [
         (other, held) for other in core.coalitions.present() if (held := other.holdings.governance())
@@ -40,7 +40,7 @@ def open_exports(core: CoalitionCore, form: StepForm) -> Iterator[str]:
         )
 
 
-def stop_unmatched(core: CoalitionCore, form: StepForm) -> list[TermForm]:
+def stop_unmatched(core: CoalitionCore, form: StepRequest) -> list[CodedReason]:
     """The causes for which a step must not run although no policy covers it, and a note of each for the review.
 
     A governed step is stopped by its permit instead. Only the organization's own coalition, or its only one, stops.
@@ -59,12 +59,12 @@ def stop_unmatched(core: CoalitionCore, form: StepForm) -> list[TermForm]:
         return []
     if any(is_governed(other, form) for other in present):
         return []
-    causes: list[TermForm] = []
+    causes: list[CodedReason] = []
     for asset, sign in sorted(unmatched.items()):
         note_returned(core, ReturnedColumns(asset, [], sign=sign))
         message = (
             f"{named_here(core, asset)} looks like an export ({sign}), but no policy entry specifies whether"
             f" it is one. Run `{review_command(closing)}`"
         )
-        causes.append(TermForm("export_unplaced", {"asset": asset}, message=message))
+        causes.append(CodedReason("export_unplaced", {"asset": asset}, message=message))
     return causes

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from comity.node.client.column_schemas import ColumnCopy
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.step_schemas import StepForm
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, together
 from comity.node.core.intent_state import decode_state
@@ -21,11 +21,11 @@ from comity.node.derived_state.assets import asset_id
 from comity.node.derived_state.step_responses import tracked_intent
 from comity.node.intents.deciding.intent_submission import may_begin, resumable
 from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, drafted
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
-from comity.node.intents.drafting.drafts import Share
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
+from comity.node.intents.drafting.drafts import CoalitionStepRequest
 
 
-def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDraft]) -> None:
+def note_second(core: CoalitionCore, form: StepRequest, parts: Sequence[CoalitionDraft]) -> None:
     """Check that some drafts are for the work of the intent that they follow, and note their copies with that intent.
 
     Raises:
@@ -35,12 +35,12 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
     groups = [group for linked in first for group in tracked_intent(*linked).intent.body.classes]
     outputs = {group.asset for group in groups}
     if not all(may_begin(*linked, form.run) for linked in first):
-        raise Refused(
+        raise RequestRefusedError(
             "permit_of_another_run",
             "The earlier intent that this request refers to in `follows` was not requested by this run.",
         )
     if not outputs.issuperset(asset_id(core, output.asset) for output in form.outputs):
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             "The earlier intent that this request refers to in `follows` has different outputs.",
             422,
@@ -55,7 +55,7 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
         for group in groups
         for item in group.items
     }
-    for share in (part.form for part in parts if isinstance(part.form, Share)):
+    for share in (part.form for part in parts if isinstance(part.form, CoalitionStepRequest)):
         if newer := {slot for slots in share.crossed.values() for slot in slots} - read:
             _, asset, _, _ = min(newer)
             raise _rerun_refusal(f"A new version of {asset} was materialized after the step read it.")
@@ -65,12 +65,12 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
         coalition.store.save_intent(replace(row, state=state.encoded()))
 
 
-def _rerun_refusal(why: str) -> Refused:
-    return Refused("input_without_lineage", why, 409, "Run the step again.")
+def _rerun_refusal(why: str) -> RequestRefusedError:
+    return RequestRefusedError("input_without_lineage", why, 409, "Run the step again.")
 
 
 def continued(
-    core: CoalitionCore, form: StepForm, defaults: Defaults, parts: Sequence[CoalitionDraft]
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, parts: Sequence[CoalitionDraft]
 ) -> Sequence[CoalitionDraft]:
     """The drafts of the open second intent of an equal step, if there is one; otherwise the step's own drafts."""
     latest = parts

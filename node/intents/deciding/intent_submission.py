@@ -8,25 +8,32 @@ from itertools import islice
 from typing import Any, Final
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.credentials import Chain, read_chain, ticket_for
+from comity.attestation.authority.credentials import CredentialChain, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
 from comity.attestation.state_machines.requester import IntentWithdrawn
 from comity.attestation.state_machines.tracked_intent import ENDED, UNDECIDED
 from comity.attestation.state_machines.voucher_lookup import standing_vouchers
 from comity.node.access_checks.authorization import needs_new_decision
-from comity.node.access_checks.request import HeldPermit
-from comity.node.client.problems import Refused
+from comity.node.access_checks.request import CoalitionPermit
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import (
-    ContextForm,
-    StepForm,
-    WithdrawalAnswer,
+    StepMeasurement,
+    StepRequest,
+    WithdrawalResponse,
 )
 from comity.node.core.code_file_lists import keep_sources
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.derived_state.evidence import has_device, has_other_evidence, is_aging, sources_named
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
-from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, assets_made, case_of, run_of
+from comity.node.intents.drafting.drafts import (
+    RUN_CHARS,
+    CoalitionStepRequest,
+    IntentDraft,
+    assets_made,
+    case_of,
+    run_of,
+)
 from comity.node.intents.drafting.execution_modes import ChosenDraft
 from comity.node.store.rows import IntentRow, RunRow
 from comity.protocol.bodies.execution import Intent, Permit, Start
@@ -39,7 +46,7 @@ ASKED_TOGETHER_MAX: Final = 64
 """Intents of one run that are asked for again together at most, after their permits ran out."""
 
 
-def ask_if_lapsed(core: CoalitionCore, intent: bytes, context: ContextForm | None) -> None:
+def ask_if_lapsed(core: CoalitionCore, intent: bytes, context: StepMeasurement | None) -> None:
     """Ask again for an intent whose permit can no longer be used, and for those of its run whose permits ran out.
 
     If the context has a device, the ask follows its evidence.
@@ -49,7 +56,7 @@ def ask_if_lapsed(core: CoalitionCore, intent: bytes, context: ContextForm | Non
             core.ask_again(lapsed)
 
 
-def _renew_evidence(core: CoalitionCore, intent: bytes, context: ContextForm | None) -> None:
+def _renew_evidence(core: CoalitionCore, intent: bytes, context: StepMeasurement | None) -> None:
     """Give a resumed intent the evidence of the context that asks now, which may have other packages."""
     tracked = core.requester.tracked(intent)
     if tracked is None or context is None or has_device(core, context):
@@ -67,7 +74,7 @@ def _renew_evidence(core: CoalitionCore, intent: bytes, context: ContextForm | N
 
 def file_step(
     core: CoalitionCore,
-    form: StepForm,
+    form: StepRequest,
     chosen: ChosenDraft,
     known: bytes | None,
     together_with: Sequence[bytes],
@@ -87,7 +94,7 @@ def file_step(
         _renew_evidence(core, known, form.context)
         _ask_after_wrong_clock(core, known)
         return known
-    origins = form.crossed.items() if isinstance(form, Share) else ()
+    origins = form.crossed.items() if isinstance(form, CoalitionStepRequest) else ()
     crossed = {origin.hex(): list(slots) for origin, slots in origins}
     # Only the ticket is noted: evidence names its intent and is found by that.
     ticket = next((r.id for r in drafted.offered if r.header.kind == "launch_ticket"), b"")
@@ -120,7 +127,7 @@ def _ask_after_wrong_clock(core: CoalitionCore, intent: bytes) -> None:
         core.ask_again(intent)
 
 
-def _lacks_vouchers(core: CoalitionCore, drafted: Draft) -> bool:
+def _lacks_vouchers(core: CoalitionCore, drafted: IntentDraft) -> bool:
     """Whether a voucher can be collected that the node does not hold yet."""
     if not drafted.vouchable:
         return False
@@ -128,7 +135,7 @@ def _lacks_vouchers(core: CoalitionCore, drafted: Draft) -> bool:
     return bool(drafted.vouchable.difference(*(voucher.record.body.statement.entries for voucher in held)))
 
 
-def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | None:
+def resumable(core: CoalitionCore, drafted: IntentDraft, form: StepRequest) -> bytes | None:
     """The intent that a step resumes: that of the work which it continues, its own, or else an open and equal one.
 
     Equal intents have the same slots, code, configuration and inputs. A permitted intent is open until its slots are
@@ -182,7 +189,7 @@ def _may_get_more(
     return any(core.holdings.about(source) for source in left if source)
 
 
-def _has_covering_ticket(core: CoalitionCore, drafted: Draft, other: AnyRecord) -> bool:
+def _has_covering_ticket(core: CoalitionCore, drafted: IntentDraft, other: AnyRecord) -> bool:
     """Whether a run could ask by itself for what another run has asked for. Its own launch ticket has to cover that.
 
     Otherwise a copied or narrower ticket would be as good as the one that was signed for the other run.
@@ -193,10 +200,12 @@ def _has_covering_ticket(core: CoalitionCore, drafted: Draft, other: AnyRecord) 
     case = case_of(core, drafted)
     intent, t, governance = case.intent, case.ask.body.t, case.governance
     chain = read_chain(intent.body.credential, case.relied, governance.epoch, governance.taxonomy, t)
-    return isinstance(chain, Chain) and not isinstance(ticket_for(intent, chain, case.relied, t), Finding)
+    return isinstance(chain, CredentialChain) and not isinstance(
+        ticket_for(intent, chain, case.relied, t), Finding
+    )
 
 
-def _begun_before(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | None:
+def _begun_before(core: CoalitionCore, drafted: IntentDraft, form: StepRequest) -> bytes | None:
     """The intent under which the work that a step continues was begun last; None if that work is done.
 
     The intent has the same code, authority and purpose. If somebody executes another person's run again, that run gets
@@ -264,7 +273,7 @@ def has_lapsed_permit(core: CoalitionCore, intent: bytes) -> bool:
     tracked = core.requester.tracked(intent)
     if tracked is None or (permit := tracked.standing_permit) is None:
         return False
-    return needs_new_decision(HeldPermit(core, tracked.intent, permit))
+    return needs_new_decision(CoalitionPermit(core, tracked.intent, permit))
 
 
 def _lapsed_in_same_run(core: CoalitionCore, intent: bytes) -> list[bytes]:
@@ -292,7 +301,7 @@ def is_begun(core: CoalitionCore, intent: bytes) -> bool:
     return permit is not None and any(isinstance(r.body, Start) for r in core.holdings.under(permit.id))
 
 
-def withdraw(core: CoalitionCore, intent: bytes) -> WithdrawalAnswer:
+def withdraw(core: CoalitionCore, intent: bytes) -> WithdrawalResponse:
     """Take back an undecided intent of this node, and tell every member.
 
     No member asks its people to approve it any more, and approvals that were given have no effect.
@@ -302,9 +311,11 @@ def withdraw(core: CoalitionCore, intent: bytes) -> WithdrawalAnswer:
     """
     tracked = core.requester.tracked(intent)
     if tracked is None:
-        raise Refused("not_found", f"This node has no pending intent with the ID {intent.hex()[:16]}.", 404)
+        raise RequestRefusedError(
+            "not_found", f"This node has no pending intent with the ID {intent.hex()[:16]}.", 404
+        )
     if tracked.standing not in UNDECIDED:
-        raise Refused(
+        raise RequestRefusedError(
             "intent_decided",
             f"Intent {intent.hex()[:16]} is already {tracked.standing}. Only undecided intents can be"
             " withdrawn.",
@@ -315,4 +326,4 @@ def withdraw(core: CoalitionCore, intent: bytes) -> WithdrawalAnswer:
     with core.store.batch(durable=True):
         core.request(IntentWithdrawn(intent))
         core.publish([record])
-    return WithdrawalAnswer(revocation=record.id.hex(), record=intent.hex())
+    return WithdrawalResponse(revocation=record.id.hex(), record=intent.hex())

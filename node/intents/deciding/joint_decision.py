@@ -13,13 +13,19 @@ from typing import Final, TypeAlias, TypeVar
 import msgspec
 
 from comity.attestation.state_machines.tracked_intent import TrackedIntent
-from comity.node.client.step_schemas import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
+from comity.node.client.step_schemas import (
+    CodedReason,
+    PartitionReference,
+    PermittedOutput,
+    StepOutcome,
+    StepResponse,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
 from comity.node.derived_state.exports import strictest
 from comity.node.derived_state.step_responses import PERMITTED, UNSETTLED, WITHDRAWN
 from comity.node.messages.coded_reasons import cause_form
-from comity.protocol.bodies.execution import Claim, ItemClass
+from comity.protocol.bodies.execution import Claim, PartitionGroup
 from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
@@ -36,7 +42,7 @@ from comity.protocol.decision_inputs.value_obligations import LISTS
 from comity.protocol.serialization.name_escaping import column_as_written
 
 T = TypeVar("T")
-Place: TypeAlias = tuple[str, str]
+OutputKey: TypeAlias = tuple[str, str]
 """An asset and a partition."""
 PATIENCE_S: Final = 15
 """How long permitted outputs wait for others whose coalition has no quorum in reach. A node restarts in less."""
@@ -44,21 +50,21 @@ _VOTES: Final = ("refuse", "defer", "restrict", "execute")
 
 
 @dataclass(frozen=True)
-class CoalitionAnswer:
+class CoalitionDecision:
     """The intent of a step in one coalition, with the answer of that coalition alone."""
 
     core: CoalitionCore
     tracked: TrackedIntent
-    answer: StepAnswer
+    answer: StepResponse
 
     @cached_property
-    def asked(self) -> frozenset[Place]:
+    def asked(self) -> frozenset[OutputKey]:
         """The outputs that the coalition decides on."""
         classes = self.tracked.intent.body.classes
         return frozenset((group.asset, item.partition) for group in classes for item in group.items)
 
     @property
-    def open(self) -> frozenset[Place]:
+    def open(self) -> frozenset[OutputKey]:
         """The outputs that the coalition has neither permitted nor refused yet."""
         return self.asked if self.answer.outcome in UNSETTLED else places_of(self.answer.left_waiting)
 
@@ -69,11 +75,11 @@ class CoalitionAnswer:
         return self.tracked.standing == "asking" or (self.tracked.standing == "held" and is_recent)
 
 
-def places_of(outputs: Iterable[PermittedOutput | SlotForm]) -> frozenset[Place]:
+def places_of(outputs: Iterable[PermittedOutput | PartitionReference]) -> frozenset[OutputKey]:
     return frozenset((output.asset, output.partition) for output in outputs)
 
 
-def answer_of(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
+def answer_of(decided: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
     """The meet of the answers. It names the first intent, or the one that waits or was refused, and no permit."""
     answers = [part.answer for part in decided]
     permitted, waiting = _permitted_and_waiting(decided)
@@ -89,7 +95,7 @@ def answer_of(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAnsw
         causes=_causes(answers, outcome),
         needs=distinct(need for answer in answers for need in answer.needs) if waits else [],
         votes=_lowest_votes(answers),
-        left_waiting=[SlotForm(*place) for place in sorted(waiting)] if goes_on else [],
+        left_waiting=[PartitionReference(*place) for place in sorted(waiting)] if goes_on else [],
         left_out=[out for answer in answers for out in answer.left_out] if by_asset or not waits else [],
         attest=not goes_on and any(answer.attest for answer in answers),
         records_unbound=all(answer.records_unbound for answer in answers),
@@ -98,8 +104,8 @@ def answer_of(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAnsw
 
 
 def _permitted_and_waiting(
-    decided: Sequence[CoalitionAnswer],
-) -> tuple[dict[Place, PermittedOutput], set[Place]]:
+    decided: Sequence[CoalitionDecision],
+) -> tuple[dict[OutputKey, PermittedOutput], set[OutputKey]]:
     """The outputs that all of their deciders permit, and those that one leaves open and none has refused."""
     permitted = met_outputs([part.asked for part in decided], [part.answer.outputs for part in decided])
     waiting = {place for part in decided for place in part.open}
@@ -120,7 +126,7 @@ def _permitted_and_waiting(
                 waiting.add((asset, partition))
 
 
-def _parents(decided: Sequence[CoalitionAnswer]) -> dict[str, set[str]]:
+def _parents(decided: Sequence[CoalitionDecision]) -> dict[str, set[str]]:
     """The outputs of a step that each of its outputs is made from, also across a border."""
     groups = [group for part in decided for group in part.tracked.intent.body.classes]
     outputs = {(group.asset, item.partition, item.generation) for group in groups for item in group.items}
@@ -136,7 +142,9 @@ def _parents(decided: Sequence[CoalitionAnswer]) -> dict[str, set[str]]:
 
 
 def _outcome(
-    decided: Sequence[CoalitionAnswer], permitted: Mapping[Place, PermittedOutput], waiting: set[Place]
+    decided: Sequence[CoalitionDecision],
+    permitted: Mapping[OutputKey, PermittedOutput],
+    waiting: set[OutputKey],
 ) -> StepOutcome:
     """Wait for open outputs only if none is permitted, the step is indivisible, or votes may come soon."""
     unsettled = {part.answer.outcome for part in decided} & UNSETTLED
@@ -151,7 +159,7 @@ def _outcome(
     return "execute" if is_whole and is_unrestricted else "restrict"
 
 
-def _decisive_answers(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
+def _decisive_answers(answers: Sequence[StepResponse], outcome: StepOutcome) -> Sequence[StepResponse]:
     """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
     leading = [answer for answer in answers if (answer.outcome in UNSETTLED) == (outcome in UNSETTLED)]
     if outcome == "refuse":
@@ -159,7 +167,7 @@ def _decisive_answers(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Se
     return sorted(leading, key=lambda answer: WITHDRAWN in answer.causes) or answers
 
 
-def _causes(answers: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
+def _causes(answers: Sequence[StepResponse], outcome: StepOutcome) -> list[CodedReason]:
     """The causes of the coalitions whose answers have led to an outcome."""
     causes = distinct(cause for answer in _decisive_answers(answers, outcome) for cause in answer.causes)
     # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
@@ -172,7 +180,7 @@ def _causes(answers: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermFor
     return [*(judged or causes), cause_form(Cause(code="extent_empty"))]
 
 
-def _lowest_votes(answers: Sequence[StepAnswer]) -> dict[str, str]:
+def _lowest_votes(answers: Sequence[StepResponse]) -> dict[str, str]:
     """For each member its lowest vote in any coalition. A missing vote is the lowest."""
 
     def rank(vote: str) -> int:
@@ -188,11 +196,11 @@ def distinct(terms: Iterable[T]) -> list[T]:
 
 
 def met_outputs(
-    asked: Sequence[frozenset[Place]], outputs: Sequence[Iterable[PermittedOutput]]
-) -> dict[Place, PermittedOutput]:
+    asked: Sequence[frozenset[OutputKey]], outputs: Sequence[Iterable[PermittedOutput]]
+) -> dict[OutputKey, PermittedOutput]:
     """The outputs that all coalitions permit, from the places that each decides on and the outputs that it permits."""
     permitted = [{(output.asset, output.partition): output for output in listed} for listed in outputs]
-    met: dict[Place, PermittedOutput] = {}
+    met: dict[OutputKey, PermittedOutput] = {}
     known: dict[tuple[int, ...], PermittedOutput | None] = {}
     for place in dict.fromkeys(place for by_place in permitted for place in by_place):
         parts = [by_place[place] for by_place in permitted if place in by_place]
@@ -241,8 +249,8 @@ def _meet_of_output(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
 
 
 def narrower_claims(
-    decided: Sequence[CoalitionAnswer], outputs: Sequence[PermittedOutput]
-) -> Iterator[tuple[CoalitionAnswer, tuple[Claim, ...]]]:
+    decided: Sequence[CoalitionDecision], outputs: Sequence[PermittedOutput]
+) -> Iterator[tuple[CoalitionDecision, tuple[Claim, ...]]]:
     """The permits that allow more than the meet, each with the claims that it has to have instead."""
     permitted = {(output.asset, output.partition): output for output in outputs}
     claimed = [
@@ -267,8 +275,8 @@ def narrower_claims(
 
 def _narrowed(
     claim: Claim,
-    group: ItemClass,
-    permitted: Mapping[Place, PermittedOutput],
+    group: PartitionGroup,
+    permitted: Mapping[OutputKey, PermittedOutput],
     obligations: Mapping[str, tuple[Obligation, ...]],
 ) -> Claim:
     """A claim with only the items and columns of the meet, and the obligations of all coalitions.

@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.export_schemas import Reader, ReturnedColumns
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import StepForm
+from comity.node.client.export_schemas import ReaderStatus, ReturnedColumns
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id
 from comity.node.derived_state.exports import has_exact_entry, is_closed, kind_in, lacks_entry
@@ -20,7 +20,7 @@ from comity.node.derived_state.unclassified_assets import (
     may_be_unclassified,
 )
 from comity.node.intents.drafting.credentials_and_tickets import PREVIEW, realm_foreseen
-from comity.node.store.state_rows import Returned
+from comity.node.store.state_rows import ReturnedColumnsRow
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, NAME_BYTES_MAX
 from comity.protocol.serialization.identifiers import AssetId, has_form
 
@@ -40,7 +40,7 @@ def note_returned(core: CoalitionCore, form: ReturnedColumns) -> ReturnedColumns
     """
     asset = asset_id(core, form.asset)
     if not has_form(asset, AssetId):
-        raise Refused("form_invalid", f"Invalid asset name {form.asset!r:.80}.", 422)
+        raise RequestRefusedError("form_invalid", f"Invalid asset name {form.asset!r:.80}.", 422)
     if not is_of_interest(core, asset, form.sign):
         return ReturnedColumns(asset, [])
     names = [name for name in form.columns[:COLUMNS_MAX] if 0 < len(name) <= COLUMN_CHARS_MAX]
@@ -70,16 +70,16 @@ def note_returned(core: CoalitionCore, form: ReturnedColumns) -> ReturnedColumns
 
 
 def _save(core: CoalitionCore, note: ReturnedColumns) -> None:
-    row = Returned(core.identity.member, note.asset, core.clock.now(), msgspec.json.encode(note))
+    row = ReturnedColumnsRow(core.identity.member, note.asset, core.clock.now(), msgspec.json.encode(note))
     core.coalitions.first.store.save(row)
 
 
-def track_readers(core: CoalitionCore, form: StepForm) -> None:
+def track_readers(core: CoalitionCore, form: StepRequest) -> None:
     """Store which of a step's assets have downstream readers, so that recording a version needs no search."""
     if not form.outputs or not any(map(is_closed, core.coalitions.present())):
         return
     outputs = {output.asset: output.has_reader for output in form.outputs}
-    readers: dict[str, Reader] = {}
+    readers: dict[str, ReaderStatus] = {}
     if not realm_foreseen(core, form.credential, form.ticket).startswith(PREVIEW):
         readers = {source.asset: "observed" for source in form.inputs if source.asset not in outputs}
     for name, has_reader in outputs.items():

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.requester import EvidenceArrived
-from comity.node.client.evidence_schemas import ContextForm
-from comity.node.client.problems import Refused
+from comity.node.client.evidence_schemas import StepMeasurement
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.evidence import is_challenged, measurement_in
 from comity.node.messages.validation_errors import misfit
@@ -25,7 +25,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 def attestation(
     core: CoalitionCore,
     intent: bytes,
-    context: ContextForm,
+    context: StepMeasurement,
     sources: Iterable[bytes],
     challenges: Sequence[bytes] | None = None,
     key: bytes = b"",
@@ -61,7 +61,7 @@ def attestation(
         record = author.write("attestation", body, at, subject=(intent,))
         decode_body(record)
     except (LocalProtocolError, DecodeError) as exc:
-        raise Refused("evidence_unwritable", misfit(exc), 422) from exc
+        raise RequestRefusedError("evidence_unwritable", misfit(exc), 422) from exc
     return record
 
 

@@ -5,13 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import StepForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.crossings import shares_of
 from comity.node.intents.drafting.deciding_coalitions import divided, newest_version
-from comity.node.intents.drafting.drafts import Share, is_governed, is_observed, missing_inputs, require_open
+from comity.node.intents.drafting.drafts import (
+    CoalitionStepRequest,
+    is_governed,
+    is_observed,
+    missing_inputs,
+    require_open,
+)
 from comity.node.intents.drafting.execution_modes import ChosenDraft, draft_least_harmful, way_for_all
 from comity.protocol.decision_inputs.execution_modes import realm_of
 from comity.protocol.serialization.identifiers import sha256
@@ -22,11 +28,11 @@ class CoalitionDraft:
     """The draft of a step for one coalition."""
 
     core: CoalitionCore
-    form: StepForm
+    form: StepRequest
     chosen: ChosenDraft
 
 
-def is_step_in_audit_mode(core: CoalitionCore, form: StepForm) -> bool:
+def is_step_in_audit_mode(core: CoalitionCore, form: StepRequest) -> bool:
     """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
     if not core.read_audit_mode().patterns:
         return False
@@ -37,8 +43,8 @@ def is_step_in_audit_mode(core: CoalitionCore, form: StepForm) -> bool:
 
 
 def shares(
-    cores: Sequence[CoalitionCore], form: StepForm, defaults: Defaults, realm: str = ""
-) -> Mapping[CoalitionCore, StepForm]:
+    cores: Sequence[CoalitionCore], form: StepRequest, defaults: StepDefaults, realm: str = ""
+) -> Mapping[CoalitionCore, StepRequest]:
     """The share of a step for each coalition that decides on it. Empty if there is nothing to decide.
 
     Raises:
@@ -52,7 +58,7 @@ def shares(
     return shares_of(step, defaults) if step.deciders else {}
 
 
-def drafted(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[CoalitionDraft]:
+def drafted(core: CoalitionCore, form: StepRequest, defaults: StepDefaults) -> list[CoalitionDraft]:
     """The drafts of a step, in the same way for all of its coalitions. Empty if there is nothing to decide.
 
     Raises:
@@ -62,8 +68,8 @@ def drafted(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[Coa
 
 
 def shares_in_one_way(
-    core: CoalitionCore, form: StepForm, defaults: Defaults
-) -> Mapping[CoalitionCore, StepForm]:
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+) -> Mapping[CoalitionCore, StepRequest]:
     if is_step_in_audit_mode(core, form):
         return {}
     cores = list(core.coalitions)
@@ -74,12 +80,12 @@ def shares_in_one_way(
     if realm := realm_of(way):
         forms = shares(cores, form, defaults, realm)
     return {
-        decider: replace(share, way=way) if isinstance(share, Share) else share
+        decider: replace(share, way=way) if isinstance(share, CoalitionStepRequest) else share
         for decider, share in forms.items()
     }
 
 
-def drafts_of(forms: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> list[CoalitionDraft]:
+def drafts_of(forms: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults) -> list[CoalitionDraft]:
     parts = [
         CoalitionDraft(core, form, draft_least_harmful(core, form, defaults_in(core, defaults)))
         for core, form in forms.items()
@@ -90,7 +96,9 @@ def drafts_of(forms: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> li
     if len({realm for realm, _ in realms}) > 1:
         listed = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
         message = f"The step's credentials are for different environments: {listed}."
-        raise Refused("realm_mixed", message, 409, "To review them, run `comity credential list`.")
+        raise RequestRefusedError(
+            "realm_mixed", message, 409, "To review them, run `comity credential list`."
+        )
     # An intent is found again only by a step that is equal in all of its coalitions.
     equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))
     drafts = (replace(part.chosen.draft, dedup=equal, dedup_before=equal) for part in parts)
@@ -113,7 +121,7 @@ def lacking_inputs(
 
 
 def audit_mode_shares(
-    core: CoalitionCore, form: StepForm, defaults: Defaults
-) -> Mapping[CoalitionCore, StepForm]:
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+) -> Mapping[CoalitionCore, StepRequest]:
     """The step in audit mode as each coalition would judge it. If none would, the first one notes that."""
     return shares(list(core.coalitions), form, defaults) or {core: form}

@@ -17,15 +17,15 @@ from comity.attestation.evaluation.inherited_classes import (
     naming,
     unpacked,
 )
-from comity.attestation.evaluation.lineage import Input
+from comity.attestation.evaluation.lineage import VerifiedInput
 from comity.node.client.column_schemas import REPLACED, ColumnCopy
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import ColumnNoteForm, OutputForm, StepForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import ColumnAnnotationSpec, OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.derived_state.undeclared_columns import with_undeclared
 from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.protocol.bodies.execution import Actuation, ColumnNote, ItemClass
+from comity.protocol.bodies.execution import ColumnAnnotation, MaterializationRecord, PartitionGroup
 from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, column_key, keys_of
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
@@ -37,11 +37,11 @@ a class that is lost by this, and refuses the model."""
 
 def with_notes(
     core: CoalitionCore,
-    classes: tuple[ItemClass, ...],
-    outputs: Mapping[str, OutputForm],
-    supposed: Sequence[Input] = (),
+    classes: tuple[PartitionGroup, ...],
+    outputs: Mapping[str, OutputSpec],
+    supposed: Sequence[VerifiedInput] = (),
     copies: Sequence[ColumnCopy] = (),
-) -> tuple[ItemClass, ...]:
+) -> tuple[PartitionGroup, ...]:
     """The classes of an intent with the notes of their outputs. Records before the third edition cannot hold notes.
 
     Sources that have no class are left out. So the intent of a large dbt project stays small, and names few columns.
@@ -61,14 +61,16 @@ def with_notes(
     if not copies and not has_notes:
         return classes
     classed: set[bytes] = set()
-    held = core.holdings.get_all({source for group in classes for source in group.inputs}, Actuation)
+    held = core.holdings.get_all(
+        {source for group in classes for source in group.inputs}, MaterializationRecord
+    )
     read = (*held, *(source.actuation for source in supposed))
     states = {
         (record.body.asset, state.column_classes) for record in read if (state := record.header.governance)
     }
     for asset, entries in states:
         classed.update(*unpacked(governance, entries).values(), *classes_given(governance, asset).values())
-    noted: list[ItemClass] = []
+    noted: list[PartitionGroup] = []
     # Parents come before the outputs that are made from them.
     for group in classes:
         output = outputs[group.asset]
@@ -94,36 +96,40 @@ def with_notes(
     return with_undeclared(core, noted, outputs, supposed)
 
 
-def copies_counted(core: CoalitionCore, form: StepForm) -> Sequence[ColumnCopy]:
+def copies_counted(core: CoalitionCore, form: StepRequest) -> Sequence[ColumnCopy]:
     """The copies of columns that a coalition takes into account: none before the fifth edition."""
     return form.column_copies if core.holdings.edition >= Edition.FIFTH else ()
 
 
 def with_copied_sources(
-    governance: Governance, forms: Iterable[ColumnNoteForm], copies: Iterable[ColumnCopy]
-) -> list[ColumnNoteForm]:
+    governance: Governance, forms: Iterable[ColumnAnnotationSpec], copies: Iterable[ColumnCopy]
+) -> list[ColumnAnnotationSpec]:
     """The notes of an output, in which each of its copies has its source, as if the definition declared it."""
     notes = list(forms)
     for copy in copies:
-        note = next((note for note in notes if note.name == copy.column), ColumnNoteForm(copy.column))
+        note = next((note for note in notes if note.name == copy.column), ColumnAnnotationSpec(copy.column))
         # No class follows into a column that a policy lists with another class, so the note states the classes.
         key = column_key(column_spelled(copy.column))
         is_listed = any(key in keys for keys in listing(governance, copy.asset).values())
         classes = [name for name in copy.classes if name != REPLACED] if is_listed else []
         notes = [other for other in notes if other is not note]
-        notes.append(ColumnNoteForm(copy.column, [*note.classes, *classes], [*note.sources, copy.source]))
+        notes.append(
+            ColumnAnnotationSpec(copy.column, [*note.classes, *classes], [*note.sources, copy.source])
+        )
     return notes
 
 
 def _names_read(
-    core: CoalitionCore, governance: Governance, group: ItemClass, earlier: Sequence[ItemClass]
+    core: CoalitionCore, governance: Governance, group: PartitionGroup, earlier: Sequence[PartitionGroup]
 ) -> Iterator[str]:
     """The names that columns of an output's inputs may have, through the outputs of the same intent, too."""
     reached, waiting = set[int](), [group]
     while waiting:
         output = waiting.pop()
         assets = [earlier[index].asset for index in output.parents]
-        for version in core.holdings.get_all({*output.inputs, *output.items[0].inputs}, Actuation):
+        for version in core.holdings.get_all(
+            {*output.inputs, *output.items[0].inputs}, MaterializationRecord
+        ):
             yield from version.body.content.columns
             assets.append(version.body.asset)
         for rule in (rule for asset in assets for rule in governance.rules_for(asset)):
@@ -135,8 +141,8 @@ def _names_read(
 
 
 def _with_older_rows(
-    core: CoalitionCore, governance: Governance, group: ItemClass, forms: Iterable[ColumnNoteForm]
-) -> list[ColumnNoteForm]:
+    core: CoalitionCore, governance: Governance, group: PartitionGroup, forms: Iterable[ColumnAnnotationSpec]
+) -> list[ColumnAnnotationSpec]:
     """Notes that also give each column the classes that it has in the versions whose rows may stay in the table."""
     versions = {item.previous for item in group.items if item.previous is not None}
     if group.items[0].partition:
@@ -144,21 +150,21 @@ def _with_older_rows(
         versions.update(head.actuation for head in standing_heads(core, group.asset))
     older = {
         (state.column_classes, version.body.content.columns)
-        for version in core.holdings.get_all(versions, Actuation)
+        for version in core.holdings.get_all(versions, MaterializationRecord)
         if (state := version.header.governance)
     }
     by_name = {form.name: form for form in forms}
     for entries, columns in older:
         for name, labels in labels_of(governance, entries, columns, of=group.asset).items():
-            form = by_name.get(column_as_written(name)) or ColumnNoteForm(column_as_written(name))
+            form = by_name.get(column_as_written(name)) or ColumnAnnotationSpec(column_as_written(name))
             by_name[form.name] = replace(form, classes=[*form.classes, *(label for label, _ in labels)])
     return list(by_name.values())
 
 
 def _notes(
-    asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes], copies: Sequence[ColumnCopy]
-) -> tuple[ColumnNote, ...]:
-    notes: list[ColumnNote] = []
+    asset: str, forms: Iterable[ColumnAnnotationSpec], classed: set[bytes], copies: Sequence[ColumnCopy]
+) -> tuple[ColumnAnnotation, ...]:
+    notes: list[ColumnAnnotation] = []
     for form in sorted(forms, key=lambda form: form.name):
         name, classes = column_spelled(form.name), sorted(set(form.classes) - {PLAIN})
         # The column's own name needs no note.
@@ -173,7 +179,7 @@ def _notes(
         if classes or kept or copy_of:
             fields = {"name": name, "classes": classes, "sources": kept, "copy_of": copy_of}
             try:
-                notes.append(msgspec.convert(fields, ColumnNote))
+                notes.append(msgspec.convert(fields, ColumnAnnotation))
             except msgspec.ValidationError as exc:
                 message = (
                     f"Invalid name or classes {classes!r:.80} for the column {form.name!r:.80} of {asset}:"
@@ -183,5 +189,5 @@ def _notes(
                     "Class names can contain only lowercase letters, digits, and underscores, as in"
                     " `personal`."
                 )
-                raise Refused("form_invalid", message, 422, hint) from exc
+                raise RequestRefusedError("form_invalid", message, 422, hint) from exc
     return tuple(notes)

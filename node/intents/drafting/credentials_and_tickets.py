@@ -11,8 +11,8 @@ import contextlib
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.step_schemas import StepForm
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.automation_credentials import (
     automation_in,
@@ -40,14 +40,14 @@ PREVIEW: Final = "preview/"
 
 
 @dataclass(frozen=True, slots=True)
-class Defaults:
+class StepDefaults:
     """The values of the node's configuration for a step that does not name its own."""
 
     purpose: str
     credential: bytes | None
 
 
-def defaults_in(core: CoalitionCore, defaults: Defaults) -> Defaults:
+def defaults_in(core: CoalitionCore, defaults: StepDefaults) -> StepDefaults:
     """The defaults for one of several coalitions, each of which has its own credential for automation."""
     return replace(defaults, credential=automation_of(core)) if core.coalitions.are_several else defaults
 
@@ -60,7 +60,7 @@ def realm_foreseen(core: CoalitionCore, credential: str, ticket: str) -> str:
     if credential.startswith(PREVIEW):
         return credential
     named = None
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(RequestRefusedError):
         named = id_in_form(credential, "credential") if credential else _credential_of_ticket(core, ticket)
     if named is None:
         return usual_realm(core)
@@ -75,7 +75,9 @@ def _decode_tickets(text: str) -> list[SignedRecord]:
             raise DecodeError("the ticket is too large")
         return tickets_in(data)
     except (ValueError, DecodeError) as exc:
-        raise Refused("ticket_unreadable", f"The launch ticket is not a valid record: {exc}", 422) from exc
+        raise RequestRefusedError(
+            "ticket_unreadable", f"The launch ticket is not a valid record: {exc}", 422
+        ) from exc
 
 
 def _ticket_for(core: CoalitionCore, text: str) -> SignedRecord | None:
@@ -101,7 +103,7 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
     ):
         return None
     if record.header.kind != "launch_ticket":
-        raise Refused(
+        raise RequestRefusedError(
             "ticket_unreadable",
             f"Expected a launch ticket, but got a record of kind {record.header.kind}.",
             422,
@@ -113,12 +115,12 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
             if admission.rejected
             else "This node does not have the credential that signed the launch ticket."
         )
-        raise Refused("ticket_unverified", reason, 422)
+        raise RequestRefusedError("ticket_unverified", reason, 422)
     verified = core.holdings.get(record.id, LaunchTicket)
     if verified is not None and not verified.body.run:
         first = core.holdings.launches.first_run(core.identity.member, record.id)
         if first is not None and first != run.run:
-            raise Refused(
+            raise RequestRefusedError(
                 "ticket_used",
                 f"The launch ticket was already used for run {first}.",
                 hint=(
@@ -129,7 +131,9 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
     return record
 
 
-def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> VerifiedRecord[Credential]:
+def credential_of(
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+) -> VerifiedRecord[Credential]:
     """The credential that a step names, that of its ticket, or else the default.
 
     Raises:
@@ -141,7 +145,7 @@ def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Ve
     wanted = defaults.credential if wanted is None else _counterpart(core, wanted)
     if wanted is None and (last := last_automation(core)) is not None:
         home = f" --home {word(core.home.absolute())}" if core.home is not None else ""
-        raise Refused(
+        raise RequestRefusedError(
             "credential_missing",
             f"The node's automation credential{_in_coalition(core)} expired on"
             f" {date_of(last.body.not_after)}.",
@@ -149,7 +153,7 @@ def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Ve
             f"To renew it, run this on the node's machine: comity renew{home}",
         )
     if wanted is None:
-        raise Refused(
+        raise RequestRefusedError(
             "credential_missing",
             "The step does not specify a credential, and this node has no automation credential"
             f" for production{_in_coalition(core)}.",
@@ -159,7 +163,7 @@ def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Ve
         )
     record = core.holdings.get(wanted, Credential)
     if record is None:
-        raise Refused(
+        raise RequestRefusedError(
             "credential_unknown",
             f"This node has no credential with the ID {wanted.hex()[:16]}.",
             422,
@@ -189,7 +193,7 @@ def _counterpart(core: CoalitionCore, credential: bytes) -> bytes:
     ]
     if not same or state_of(holder, named):
         where = holder if same else core
-        raise Refused(
+        raise RequestRefusedError(
             "credential_missing",
             f"{wanted.subject} has no active credential{_in_coalition(where)}.",
             422,
@@ -232,7 +236,7 @@ def _credential_named(core: CoalitionCore, text: str) -> bytes:
     credential = automation_in(core, text)
     if credential is None:
         name = word(text.removeprefix(PREVIEW))
-        raise Refused(
+        raise RequestRefusedError(
             "credential_missing",
             f"This node has no active credential for {text!r:.80}{_in_coalition(core)}.",
             422,

@@ -16,18 +16,18 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.evaluation.inherited_classes import EVERY, ColumnsByLabel, inherited, packed, unpacked
-from comity.attestation.evaluation.lineage import Input, Parent, with_obligations
+from comity.attestation.evaluation.lineage import ParentOutput, VerifiedInput, with_obligations
 from comity.attestation.evaluation.recognition import translated
 from comity.attestation.evaluation.unblocking_needs import supposing
 from comity.attestation.state_machines.invalidation import version_findings
 from comity.attestation.state_machines.voucher_signing import VoucherChecker, vouched_state
 from comity.node.access_checks.authorization import unmet_by
-from comity.node.access_checks.request import Request
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import ColumnNoteForm, InputForm, OutputForm, StepForm
+from comity.node.access_checks.request import AccessRequest
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import ColumnAnnotationSpec, InputSpec, OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.voucher_state import carried_from, lets_enter, recognitions_in
 from comity.node.derived_state.assets import governance_in
@@ -35,23 +35,23 @@ from comity.node.derived_state.record_limits import suggest_upgrade
 from comity.node.derived_state.sealing import seals
 from comity.node.derived_state.stricter_rules import require_up_to_date
 from comity.node.intents.drafting.column_annotations import copies_counted, with_copied_sources
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in
-from comity.node.intents.drafting.deciding_coalitions import Division, Version
-from comity.node.intents.drafting.drafts import Share, case_of, columns_made, draft
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, defaults_in
+from comity.node.intents.drafting.deciding_coalitions import InputVersion, StepCoalitionPlan
+from comity.node.intents.drafting.drafts import CoalitionStepRequest, case_of, columns_made, draft
 from comity.node.intents.drafting.filter_lists import require_periods_known
 from comity.node.intents.drafting.purposes import common_purpose
 from comity.node.messages.coded_reasons import cause_form
 from comity.node.messages.escaping import word
 from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.protocol.bodies.contradictions import Slot
-from comity.protocol.bodies.execution import Actuation, Crossing, Vouched
+from comity.protocol.bodies.contradictions import VersionSlot
+from comity.protocol.bodies.execution import Crossing, MaterializationRecord, VouchedState
 from comity.protocol.bodies.outcome import union
 from comity.protocol.decision_inputs.column_classes import column_key, keys_of
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.record_dependencies import lineage_of
 from comity.protocol.decision_inputs.value_obligations import PERIOD
-from comity.protocol.decision_inputs.vouchers import Destination, ToVouch, origin_of, stands_for
+from comity.protocol.decision_inputs.vouchers import Destination, VoucherCandidate, origin_of, stands_for
 from comity.protocol.limits import OWNERS_MAX, TERMS_MAX, VOUCHED_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.name_escaping import column_spelled
@@ -62,55 +62,55 @@ ROUNDS_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class _Batch:
+class _VersionBatch:
     """Versions of one asset that are alike in all that crosses. `state` lacks the classes of columns.
 
     If they come from a recognised coalition, `versions` are the ids of their records there.
     """
 
-    slots: tuple[Slot, ...]
+    slots: tuple[VersionSlot, ...]
     state: GovernanceState
     columns: Mapping[str, frozenset[bytes]]
     marked: bool = False
-    vouched: Vouched | None = None
+    vouched: VouchedState | None = None
     versions: tuple[bytes, ...] = ()
 
 
-def shares_of(step: Division, defaults: Defaults) -> dict[CoalitionCore, Share]:
+def shares_of(step: StepCoalitionPlan, defaults: StepDefaults) -> dict[CoalitionCore, CoalitionStepRequest]:
     """The share of each coalition that decides on a step.
 
     Raises:
         Refused: `crossing_not_agreed`, `crossing_not_possible`, or the cause for which a version is no lineage.
     """
     purpose, is_known = common_purpose(step.deciders, step.form.purpose, defaults.purpose)
-    values = {field.name: getattr(step.form, field.name) for field in fields(StepForm)}
-    whole = replace(Share(**values), purpose=purpose, purpose_known=is_known)
-    border = _StepCrossings(step, purpose)
+    values = {field.name: getattr(step.form, field.name) for field in fields(StepRequest)}
+    whole = replace(CoalitionStepRequest(**values), purpose=purpose, purpose_known=is_known)
+    border = _CrossingPlanner(step, purpose)
     for _ in range(ROUNDS_MAX):
         shares = {core: border.share(core, whole) for core in step.deciders}
         if not border.foresee(shares, defaults):
             return shares
     message = f"Data in this step is transferred between coalitions more than {ROUNDS_MAX} times in a row."
-    raise Refused(
+    raise RequestRefusedError(
         "crossing_not_possible", message, 422, "Split the step into smaller steps with fewer assets."
     )
 
 
-class _StepCrossings:
-    def __init__(self, step: Division, purpose: str) -> None:
+class _CrossingPlanner:
+    def __init__(self, step: StepCoalitionPlan, purpose: str) -> None:
         self._step, self._purpose = step, purpose
-        self._inputs: dict[tuple[CoalitionCore, str], list[_Batch]] = {}
+        self._inputs: dict[tuple[CoalitionCore, str], list[_VersionBatch]] = {}
         self._checked: set[tuple[CoalitionCore, str]] = set()
-        self._parents: dict[str, _Batch] = {}
+        self._parents: dict[str, _VersionBatch] = {}
         """Outputs that cross into a coalition which does not decide on them, in the state that they will have."""
 
-    def share(self, core: CoalitionCore, whole: Share) -> Share:
+    def share(self, core: CoalitionCore, whole: CoalitionStepRequest) -> CoalitionStepRequest:
         outputs = {asset: output for asset, output in self._step.outputs.items() if core in output.deciders}
         read = sorted({name for output in outputs.values() for name in output.inputs})
         inputs = [entry for name in read for entry in self._recorded_slots(core, name)]
         forms = [form for output in outputs.values() for form in output.forms]
         crossings: dict[str, tuple[Crossing, ...]] = {}
-        crossed: dict[bytes, tuple[Slot, ...]] = {}
+        crossed: dict[bytes, tuple[VersionSlot, ...]] = {}
         vouchable: set[bytes] = set()
         for asset, output in outputs.items():
             data = [
@@ -142,7 +142,7 @@ class _StepCrossings:
             is_whole=is_whole,
         )
 
-    def _recorded_slots(self, core: CoalitionCore, asset: str) -> list[InputForm]:
+    def _recorded_slots(self, core: CoalitionCore, asset: str) -> list[InputSpec]:
         """The slots of an input for which a coalition has to rely on its own records."""
         slots = self._step.inputs[asset]
         if _is_of_partner(core, asset):
@@ -155,7 +155,7 @@ class _StepCrossings:
             if (core in version.records if version is not None else not (is_made and entry.partition))
         ]
 
-    def _batches_that_cross(self, core: CoalitionCore, asset: str, output: str) -> list[_Batch]:
+    def _batches_that_cross(self, core: CoalitionCore, asset: str, output: str) -> list[_VersionBatch]:
         """The versions of an input that cross into a coalition."""
         if _is_of_partner(core, asset):
             return []
@@ -163,7 +163,7 @@ class _StepCrossings:
         for version in versions:
             self._require_sound(version, output)
         if (core, asset) not in self._inputs:
-            alike: dict[bytes, list[_Batch]] = {}
+            alike: dict[bytes, list[_VersionBatch]] = {}
             recognised = carried_from(core)
             for data in (_batch_of(version, core, recognised) for version in versions):
                 classes = sorted((name, sorted(keys)) for name, keys in data.columns.items())
@@ -175,7 +175,7 @@ class _StepCrossings:
             ]
         return self._inputs[core, asset]
 
-    def _require_sound(self, version: Version, output: str) -> None:
+    def _require_sound(self, version: InputVersion, output: str) -> None:
         """Check a version in each coalition that has its record, and does not judge it for this output anyway."""
         _, asset, partition, _ = version.slot
         target = self._step.outputs[output]
@@ -185,12 +185,12 @@ class _StepCrossings:
                 self._checked.add((core, f"{asset}@{partition}"))
                 _require_lineage(core, version.records[core])
 
-    def foresee(self, shares: Mapping[CoalitionCore, Share], defaults: Defaults) -> bool:
+    def foresee(self, shares: Mapping[CoalitionCore, CoalitionStepRequest], defaults: StepDefaults) -> bool:
         """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
         outputs = self._step.outputs
         edges = ((child, parent) for child in outputs.values() for parent in child.parents)
         crossing = {parent for child, parent in edges if not child.deciders <= outputs[parent].deciders}
-        by_asset: dict[str, list[_Batch]] = {}
+        by_asset: dict[str, list[_VersionBatch]] = {}
         for core, share in shares.items():
             if any(core in outputs[name].deciders for name in crossing):
                 for asset, data in _foreseen_outputs(core, share, defaults_in(core, defaults)):
@@ -202,10 +202,10 @@ class _StepCrossings:
         return self._parents != before
 
 
-def _require_lineage(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> None:
-    if (unmet := next(unmet_by(Request("read", core, [(core, version)])), None)) is not None:
+def _require_lineage(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> None:
+    if (unmet := next(unmet_by(AccessRequest("read", core, [(core, version)])), None)) is not None:
         hint = unmet.hint or f"For details, run: comity why {word(version.body.asset)}"
-        raise Refused(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
+        raise RequestRefusedError(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
 
 
 def _is_of_partner(core: CoalitionCore, asset: str) -> bool:
@@ -214,7 +214,7 @@ def _is_of_partner(core: CoalitionCore, asset: str) -> bool:
     return is_others and governance_in(core).governs(asset)
 
 
-def _join_alike_versions(alike: list[_Batch]) -> Iterator[_Batch]:
+def _join_alike_versions(alike: list[_VersionBatch]) -> Iterator[_VersionBatch]:
     """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
     most = VOUCHED_MAX if alike[0].vouched else len(alike)
     alike = sorted(alike, key=lambda batch: batch.slots)
@@ -223,20 +223,22 @@ def _join_alike_versions(alike: list[_Batch]) -> Iterator[_Batch]:
         yield replace(portion[0], slots=tuple(batch.slots[0] for batch in portion), versions=versions)
 
 
-def _batch_of(version: Version, into: CoalitionCore, recognised: Sequence[CoalitionCore]) -> _Batch:
+def _batch_of(
+    version: InputVersion, into: CoalitionCore, recognised: Sequence[CoalitionCore]
+) -> _VersionBatch:
     """A version with all that any coalition says of it. The first recognised coalition that has it is to vouch."""
-    batches: list[_Batch] = []
+    batches: list[_VersionBatch] = []
     lower, vouched = next((core for core in recognised if core in version.records), None), None
     for core, state in version.states().items():
         record = version.records[core]
         relied, _ = lineage_of((record.id,), core.holdings.get)
         is_contested = bool(core.holdings.adverse_about({record.id}))
         spoken = version_findings(core.holdings, record, core.clock.now()) if is_contested else None
-        governance, source = governance_in(core), Input(record, state)
+        governance, source = governance_in(core), VerifiedInput(record, state)
         classed = inherited(governance, [source], relied)
-        data = _Batch((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
+        data = _VersionBatch((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
         if core is lower:
-            vouched = Vouched(core.coalition, vouched_state(core.holdings, governance, source))
+            vouched = VouchedState(core.coalition, vouched_state(core.holdings, governance, source))
             # Its columns cross as they are stated, in `_build_crossing`. Its owners have to agree by their own names.
             named = _translated(into, vouched).data_classes
             data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})
@@ -250,7 +252,7 @@ def _batch_of(version: Version, into: CoalitionCore, recognised: Sequence[Coalit
     return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
 
 
-def _translated(core: CoalitionCore, vouched: Vouched) -> GovernanceState:
+def _translated(core: CoalitionCore, vouched: VouchedState) -> GovernanceState:
     return translated(vouched.state, recognitions_in(core)[vouched.coalition], core.holdings.epoch.members)
 
 
@@ -258,27 +260,33 @@ def _voucher_checker(core: CoalitionCore) -> VoucherChecker:
     return VoucherChecker(core.holdings, governance_in(core), core.identity.member, core.clock.now())
 
 
-def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Batch]) -> Iterator[bytes]:
+def _vouchable(
+    core: CoalitionCore, asset: str, purpose: str, data: Iterable[_VersionBatch]
+) -> Iterator[bytes]:
     """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
     for batch in data:
         for lower in core.coalitions.beside(core):
             if batch.vouched is not None and lower.coalition == batch.vouched.coalition:
-                crossing = ToVouch(batch.versions, batch.vouched.state, asset, purpose)
+                crossing = VoucherCandidate(batch.versions, batch.vouched.state, asset, purpose)
                 if (objection := _voucher_checker(lower).objection(crossing, core.coalition)) is None:
                     yield crossing.entry(core.coalition)
                 else:
                     core.carried.lacks(crossing.entry(core.coalition), objection.cause)
 
 
-def _foreseen_outputs(core: CoalitionCore, share: Share, defaults: Defaults) -> Iterable[tuple[str, _Batch]]:
+def _foreseen_outputs(
+    core: CoalitionCore, share: CoalitionStepRequest, defaults: StepDefaults
+) -> Iterable[tuple[str, _VersionBatch]]:
     """The outputs of a share as they will be if they get the approvals that they need."""
     case = case_of(core, draft(core, share, defaults))
     judgement = judge(case)
-    if not isinstance(judgement, Fault) and any(judged.outcome.needs for judged in judgement.classes):
+    if not isinstance(judgement, EvaluationFault) and any(
+        judged.outcome.needs for judged in judgement.classes
+    ):
         needs = union(*(judged.outcome.needs for judged in judgement.classes))
         judgement = judge(replace(case, granted=supposing(needs)))
-    if isinstance(judgement, Fault):
-        raise Refused(
+    if isinstance(judgement, EvaluationFault):
+        raise RequestRefusedError(
             "crossing_not_possible",
             f"The coalition {core.name} cannot evaluate the step ({judgement.code}).",
             503,
@@ -286,11 +294,13 @@ def _foreseen_outputs(core: CoalitionCore, share: Share, defaults: Defaults) -> 
     for group, judged in zip(case.intent.body.classes, judgement.classes, strict=True):
         # The weight changes with time, and an equal step has to find its intent again.
         state = msgspec.structs.replace(with_obligations(judged.state, judged.outcome.obligations), weight=0)
-        classed = inherited(case.governance, [Parent(group.asset, judged.outcome, state, marked=False)], {})
+        classed = inherited(
+            case.governance, [ParentOutput(group.asset, judged.outcome, state, marked=False)], {}
+        )
         slots = tuple(
             (case.intent.member, group.asset, item.partition, item.generation) for item in group.items
         )
-        yield group.asset, _Batch(slots, state, _by_class(classed))
+        yield group.asset, _VersionBatch(slots, state, _by_class(classed))
 
 
 def _by_class(classed: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
@@ -301,7 +311,7 @@ def _by_class(classed: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
     return by_class
 
 
-def _merge_across_coalitions(parts: Sequence[_Batch]) -> _Batch:
+def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
     """The same data by the records of several coalitions: no owner, class or restriction of any gets lost."""
     states = [part.state for part in parts]
     state = GovernanceState(
@@ -318,14 +328,14 @@ def _merge_across_coalitions(parts: Sequence[_Batch]) -> _Batch:
             f"{parts[0].slots[0][1]} has more than {TERMS_MAX} owners, classes, or restrictions across its"
             " coalitions."
         )
-        raise Refused("crossing_not_possible", message, 422)
+        raise RequestRefusedError("crossing_not_possible", message, 422)
     names = {name for part in parts for name in part.columns}
     columns = {name: frozenset(key for part in parts for key in part.columns.get(name, ())) for name in names}
     slots = tuple(sorted({slot for part in parts for slot in part.slots}))
-    return _Batch(slots, state, columns, any(part.marked for part in parts))
+    return _VersionBatch(slots, state, columns, any(part.marked for part in parts))
 
 
-def _origin(core: CoalitionCore, data: _Batch) -> bytes:
+def _origin(core: CoalitionCore, data: _VersionBatch) -> bytes:
     """The name of some versions in one coalition. Without this node's secret, or their ids, nobody can test a guess."""
     if data.vouched is not None:
         return origin_of(core.coalition, data.versions)
@@ -337,9 +347,9 @@ def _origin(core: CoalitionCore, data: _Batch) -> bytes:
 def _build_crossing(
     core: CoalitionCore,
     origin: bytes,
-    data: _Batch,
-    forms: Sequence[OutputForm],
-    notes: Sequence[ColumnNoteForm],
+    data: _VersionBatch,
+    forms: Sequence[OutputSpec],
+    notes: Sequence[ColumnAnnotationSpec],
 ) -> Crossing:
     """The crossing of some data into an output: the classes of only those columns that the output can have."""
     governance, declared = governance_in(core), columns_made(core, forms)
@@ -366,10 +376,10 @@ def _build_crossing(
     return Crossing(origin, state, asset if is_named else None, data.marked, data.vouched)
 
 
-def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequence[_Batch]) -> None:
+def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequence[_VersionBatch]) -> None:
     """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
     if core.holdings.edition < Edition.THIRD:
-        raise Refused(
+        raise RequestRefusedError(
             "crossing_not_possible",
             f"{asset} is derived from data that {core.name} has no record of, and that coalition does not"
             " support importing data yet.",
@@ -389,7 +399,7 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
     if lacking:
         owner, *others = lacking
         seats = (other.name for other in core.coalitions if owner in other.holdings.epoch.members)
-        raise Refused(
+        raise RequestRefusedError(
             "crossing_not_agreed",
             (
                 f"{asset} is derived from data owned by {owner}, which has not consented to"
@@ -402,14 +412,14 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
         )
 
 
-def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Batch]) -> None:
+def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:
     """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
     below = {lower.coalition: lower for lower in carried_from(core)}
     for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
         lower = below[vouched.coalition]
         inherited_from = None if governance_in(core).governs(asset) else batch.state
         if seals(lower, batch.slots[0][1], vouched.state) and not seals(core, asset, inherited_from):
-            raise Refused(
+            raise RequestRefusedError(
                 "crossing_not_possible",
                 f"{asset} is derived from data that is sealed in {lower.name}, but the policy of {core.name}"
                 " does not seal it.",
@@ -418,7 +428,9 @@ def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Batch]) -> 
             )
 
 
-def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data: Sequence[_Batch]) -> None:
+def _require_agreed_below(
+    core: CoalitionCore, owner: str, to: Destination, data: Sequence[_VersionBatch]
+) -> None:
     """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
     for batch in data:
         if owner not in batch.state.owners or stands_for(owner, core.coalition):
@@ -437,14 +449,14 @@ def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data
                 text = (
                     f"{to.asset} requires valid vouchers for its inputs: {cause_form(lack.cause).in_words()}"
                 )
-                raise Refused(
+                raise RequestRefusedError(
                     "crossing_not_agreed", text, 409, f"For details, run: comity cause {lack.cause.code}"
                 )
             copy_first = (
                 f"To combine data in a coalition that recognizes {core.name}, first give every member there"
                 " a copy of your own input. Otherwise, the transfer needs consent. "
             )
-            raise Refused(
+            raise RequestRefusedError(
                 "crossing_not_agreed",
                 f"{to.asset} is derived from data from the recognized coalition {owner}, but no active"
                 f" voucher confirms that the data's owners consent to transferring it to {core.name}.",

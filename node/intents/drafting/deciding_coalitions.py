@@ -14,16 +14,16 @@ from graphlib import CycleError, TopologicalSorter
 
 from comity.attestation.evaluation.owners import was_member
 from comity.attestation.state_machines.releases import has_left_for, release_needs
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import InputForm, OutputForm, StepForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
 from comity.node.core.heads import newest_heads
 from comity.node.derived_state.assets import ADOPTION, asset_id, governance_in
 from comity.node.intents.drafting.drafts import assets_made, require_open
-from comity.protocol.bodies.contradictions import Slot
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.contradictions import VersionSlot
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.vouchers import stands_for
 from comity.protocol.serialization.toml_values import date_of
@@ -31,13 +31,13 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
+class InputVersion:
     """The newest version of an input, with its record in each coalition that has one."""
 
-    records: dict[CoalitionCore, VerifiedRecord[Actuation]]
+    records: dict[CoalitionCore, VerifiedRecord[MaterializationRecord]]
 
     @property
-    def slot(self) -> Slot:
+    def slot(self) -> VersionSlot:
         record = next(iter(self.records.values()))
         return record.member, record.body.asset, record.body.partition, record.body.generation
 
@@ -86,15 +86,19 @@ def _successor(core: CoalitionCore, owner: str) -> CoalitionCore:
     return _successor(later, owner) if later is not None and owner in later.holdings.epoch.members else core
 
 
-def newest_version(cores: Iterable[CoalitionCore], asset: str, partition: str, realm: str) -> Version | None:
+def newest_version(
+    cores: Iterable[CoalitionCore], asset: str, partition: str, realm: str
+) -> InputVersion | None:
     """The records that `newest_heads` names; None if no coalition has one."""
     heads = newest_heads(cores, asset, partition, realm).items()
-    records = {core: twin for core, i in heads if (twin := core.holdings.get(i, Actuation)) is not None}
-    return Version(records) if records else None
+    records = {
+        core: twin for core, i in heads if (twin := core.holdings.get(i, MaterializationRecord)) is not None
+    }
+    return InputVersion(records) if records else None
 
 
 @dataclass(frozen=True, slots=True)
-class Output:
+class RequestedOutput:
     """One asset that a step makes.
 
     Attributes:
@@ -102,14 +106,14 @@ class Output:
         parents: the other outputs of the step that it is made from.
     """
 
-    forms: list[OutputForm]
+    forms: list[OutputSpec]
     inputs: frozenset[str]
     parents: frozenset[str]
     deciders: frozenset[CoalitionCore] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
-class Division:
+class StepCoalitionPlan:
     """A step, divided among the coalitions of a node.
 
     Attributes:
@@ -118,17 +122,17 @@ class Division:
         deciders: the coalitions with partners first. Empty if no policy covers the step.
     """
 
-    form: StepForm
+    form: StepRequest
     realm: str
-    inputs: dict[str, list[tuple[InputForm, Version | None]]]
-    outputs: dict[str, Output]
+    inputs: dict[str, list[tuple[InputSpec, InputVersion | None]]]
+    outputs: dict[str, RequestedOutput]
     deciders: list[CoalitionCore]
 
-    def versions(self, asset: str) -> list[Version]:
+    def versions(self, asset: str) -> list[InputVersion]:
         return [version for _, version in self.inputs[asset] if version is not None]
 
 
-def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Division:
+def divided(cores: Sequence[CoalitionCore], form: StepRequest, realm: str) -> StepCoalitionPlan:
     """Divide a step among coalitions.
 
     Raises:
@@ -139,11 +143,11 @@ def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Divis
     require_open(first, form)
     if (form.orchestrator, form.step) == ADOPTION:
         form = _with_earlier_versions(cores, form, realm)
-    inputs: dict[str, list[tuple[InputForm, Version | None]]] = {}
+    inputs: dict[str, list[tuple[InputSpec, InputVersion | None]]] = {}
     for entry in form.inputs:
         asset = asset_id(first, entry.asset)
         inputs.setdefault(asset, []).append((entry, newest_version(cores, asset, entry.partition, realm)))
-    step = Division(form, realm, inputs, _outputs(first, form, frozenset(inputs)), [])
+    step = StepCoalitionPlan(form, realm, inputs, _outputs(first, form, frozenset(inputs)), [])
     present = [core for core in cores if first.coalitions.part_in(core) == "member"] or list(cores)
     covering = {asset: _covering_coalitions(cores, asset, output) for asset, output in step.outputs.items()}
     covered = set[CoalitionCore]().union(*covering.values())
@@ -171,39 +175,41 @@ def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Divis
     return replace(step, outputs=outputs, deciders=sorted(deciding, key=lambda core: core.is_alone))
 
 
-def _with_earlier_versions(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> StepForm:
+def _with_earlier_versions(cores: Sequence[CoalitionCore], form: StepRequest, realm: str) -> StepRequest:
     """An adoption that is made from the versions that it replaces. Otherwise they would lose owners and classes."""
     slots = ((output, asset_id(cores[0], output.asset)) for output in form.outputs)
     known = [out for out, asset in slots if newest_version(cores, asset, out.partition, realm) is not None]
     return replace(
         form,
-        inputs=[InputForm(output.asset, output.partition) for output in known],
+        inputs=[InputSpec(output.asset, output.partition) for output in known],
         outputs=[replace(output, reads=[output.asset]) for output in form.outputs],
     )
 
 
-def _outputs(core: CoalitionCore, form: StepForm, inputs: frozenset[str]) -> dict[str, Output]:
-    forms: dict[str, list[OutputForm]] = {}
+def _outputs(core: CoalitionCore, form: StepRequest, inputs: frozenset[str]) -> dict[str, RequestedOutput]:
+    forms: dict[str, list[OutputSpec]] = {}
     ids = assets_made(core, form)
     for output in form.outputs:
         forms.setdefault(ids[output.asset], []).append(output)
-    outputs: dict[str, Output] = {}
+    outputs: dict[str, RequestedOutput] = {}
     for asset, listed in forms.items():
         names = next((output.reads for output in listed if output.reads is not None), None)
         read = frozenset(asset_id(core, name) for name in names or ())
-        outputs[asset] = Output(
+        outputs[asset] = RequestedOutput(
             listed, inputs if names is None else inputs & read, read.intersection(forms) - {asset}
         )
     try:
         order = TopologicalSorter({asset: output.parents for asset, output in outputs.items()}).static_order()
         return {asset: outputs[asset] for asset in order}
     except CycleError as exc:
-        raise Refused(
+        raise RequestRefusedError(
             "intent_unwritable", f"These assets have a circular dependency: {', '.join(exc.args[1])}.", 422
         ) from exc
 
 
-def _covering_coalitions(cores: Iterable[CoalitionCore], asset: str, output: Output) -> set[CoalitionCore]:
+def _covering_coalitions(
+    cores: Iterable[CoalitionCore], asset: str, output: RequestedOutput
+) -> set[CoalitionCore]:
     """The coalitions whose policy covers an output or what it is made from, or in which another member writes it."""
     return {
         core
@@ -213,7 +219,9 @@ def _covering_coalitions(cores: Iterable[CoalitionCore], asset: str, output: Out
     }
 
 
-def _owners_coalitions(versions: Iterable[Version], above: Sequence[CoalitionCore]) -> set[CoalitionCore]:
+def _owners_coalitions(
+    versions: Iterable[InputVersion], above: Sequence[CoalitionCore]
+) -> set[CoalitionCore]:
     """The coalitions in which the other owners of some versions are heard.
 
     Args:
@@ -235,12 +243,14 @@ def _owners_coalitions(versions: Iterable[Version], above: Sequence[CoalitionCor
                     f"{owner} owns data in {version.slot[1]}, but this node no longer shares a coalition"
                     " with it and cannot request its consent."
                 )
-                raise Refused("owner_departed", text, 409, "Rejoin the coalition that the data came from.")
+                raise RequestRefusedError(
+                    "owner_departed", text, 409, "Rejoin the coalition that the data came from."
+                )
             heard.update(core for core in seats if core not in left)
     return heard
 
 
-def _is_released(version: Version, region: CoalitionCore, above: CoalitionCore) -> bool:
+def _is_released(version: InputVersion, region: CoalitionCore, above: CoalitionCore) -> bool:
     """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
     record, governance, now = version.records[region], governance_in(region), region.clock.now()
     return not any(bundle.policy.releases for bundle in governance.bundles) or all(
@@ -261,7 +271,7 @@ def _require_certified(cores: Iterable[CoalitionCore]) -> None:
                 f"The coalition {core.name} governs this step but is unavailable, because this node's"
                 " certificate for it expired"
             )
-            raise Refused(OUT, f"{message} on {date_of(ends)}.", 503, "Run `comity renew`.")
+            raise RequestRefusedError(OUT, f"{message} on {date_of(ends)}.", 503, "Run `comity renew`.")
 
 
 def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
@@ -272,7 +282,7 @@ def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
                 f"This step is governed by the coalition {core.name}, which has removed your organization."
             )
             leave = f"comity coalition leave --immediately --coalition {core.coalition.hex()[:16]}"
-            raise Refused(
+            raise RequestRefusedError(
                 "member_left", message, 409, f"To continue without that coalition's rules, run: {leave}"
             )
 
@@ -280,7 +290,7 @@ def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
 def _require_present(needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], because: str) -> None:
     gone = sorted(core.name for core in needed if core not in present)
     if gone:
-        raise Refused(
+        raise RequestRefusedError(
             "member_left",
             f"The coalition {gone[0]} {because}, but your organization is no longer part of it.",
             409,

@@ -17,13 +17,13 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
-from comity.attestation.evaluation.evaluation_context import Case
+from comity.attestation.evaluation.evaluation_context import EvaluationContext
 from comity.attestation.state_machines.evaluation_context import build_case
 from comity.attestation.state_machines.stricter_policies import columns_listed
 from comity.attestation.state_machines.vote_request_records import gather
 from comity.node.client.launch_schemas import continues
-from comity.node.client.problems import Refused, first_of, id_in_form
-from comity.node.client.step_schemas import OutputForm, StepForm
+from comity.node.client.problems import RequestRefusedError, first_of, id_in_form
+from comity.node.client.step_schemas import OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import generations_made, replaced, standing_heads
@@ -35,23 +35,23 @@ from comity.node.derived_state.record_limits import require_bounds
 from comity.node.derived_state.stricter_rules import columns_outdated, require_up_to_date
 from comity.node.intents.drafting.attestations import attestation
 from comity.node.intents.drafting.column_annotations import copies_counted, with_notes
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, credential_of, ticket_of
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, credential_of, ticket_of
 from comity.node.intents.drafting.input_hints import input_hint
 from comity.node.intents.drafting.purposes import purpose_of, require_purpose
 from comity.node.messages.validation_errors import misfit
-from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import (
-    Actuation,
     CodeReference,
     Crossing,
     Intent,
-    Item,
-    ItemClass,
+    MaterializationRecord,
+    OutputPartition,
     Partition,
+    PartitionGroup,
     RunReference,
 )
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.execution_modes import Way, realm_of
+from comity.protocol.decision_inputs.execution_modes import ExecutionMode, realm_of
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.serialization.encoding import encode
@@ -66,13 +66,13 @@ RUN_CHARS: Final = 255
 """Characters of a run's id that an intent and a start contain: as many as a short text holds."""
 
 
-_ClassKey: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool, bool]
+_PartitionGroupKey: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool, bool]
 """The common facts of the items of a class: asset, columns, media type, reversibility, outside effect, and whether
 the columns are an export's list."""
 
 
 @dataclass(frozen=True, slots=True)
-class Share(StepForm):
+class CoalitionStepRequest(StepRequest):
     """The outputs of a step that concern one coalition, and the inputs that it has records of. See `shares_of`.
 
     Attributes:
@@ -85,15 +85,17 @@ class Share(StepForm):
     """
 
     crossings: Mapping[str, tuple[Crossing, ...]] = field(default_factory=dict[str, tuple[Crossing, ...]])
-    crossed: Mapping[bytes, tuple[Slot, ...]] = field(default_factory=dict[bytes, tuple[Slot, ...]])
+    crossed: Mapping[bytes, tuple[VersionSlot, ...]] = field(
+        default_factory=dict[bytes, tuple[VersionSlot, ...]]
+    )
     vouchable: frozenset[bytes] = frozenset()
     is_whole: bool = True
-    way: Way | None = None
+    way: ExecutionMode | None = None
     purpose_known: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class IntentDraft:
     """An intent that is not filed yet, with the records that come with it."""
 
     intent: SignedRecord
@@ -104,12 +106,12 @@ class Draft:
     vouchable: frozenset[bytes] = frozenset()
 
 
-def assets_made(core: CoalitionCore, form: StepForm) -> dict[str, str]:
+def assets_made(core: CoalitionCore, form: StepRequest) -> dict[str, str]:
     """The whole id of each name among a step's outputs. Thousands of partitions may share a name."""
     return {name: asset_id(core, name) for name in dict.fromkeys(output.asset for output in form.outputs)}
 
 
-def is_governed(core: CoalitionCore, form: StepForm) -> bool:
+def is_governed(core: CoalitionCore, form: StepRequest) -> bool:
     """Whether signed policy covers an output or an input of a step: a step that reads a governed input is governed.
 
     A step that would make another member's asset is always governed, because only the asset's writer makes it.
@@ -118,7 +120,7 @@ def is_governed(core: CoalitionCore, form: StepForm) -> bool:
         Refused: `governance_missing`, also if a coalition that is out has a say on the step.
     """
     governance = governance_in(core)
-    if isinstance(form, Share):
+    if isinstance(form, CoalitionStepRequest):
         return True
     require_open(core, form)
     outputs = assets_made(core, form).values()
@@ -127,7 +129,7 @@ def is_governed(core: CoalitionCore, form: StepForm) -> bool:
     return any(map(governance.governs, [*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)]))
 
 
-def require_open(core: CoalitionCore, form: StepForm) -> None:
+def require_open(core: CoalitionCore, form: StepRequest) -> None:
     """Check that no coalition which is out has a say on a step, unless all that it makes is in audit mode.
 
     Raises:
@@ -139,13 +141,13 @@ def require_open(core: CoalitionCore, form: StepForm) -> None:
             core.coalitions.require_open([*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)])
 
 
-def is_observed(core: CoalitionCore, form: StepForm) -> bool:
+def is_observed(core: CoalitionCore, form: StepRequest) -> bool:
     """Whether a step runs as before, and the node only records how it would have decided on the step.
 
     Audit mode has to cover everything that the step makes, or else every governed asset that it makes or reads.
     """
     observed = core.read_audit_mode()
-    if not observed.patterns or isinstance(form, Share):
+    if not observed.patterns or isinstance(form, CoalitionStepRequest):
         return False
     outputs = assets_made(core, form).values()
     if outputs and all(map(observed.covers, outputs)):
@@ -196,24 +198,26 @@ def missing_inputs(
     return versions_read(core, slots, realm, kept)[1]
 
 
-def columns_made(core: CoalitionCore, outputs: Iterable[OutputForm]) -> frozenset[str] | None:
+def columns_made(core: CoalitionCore, outputs: Iterable[OutputSpec]) -> frozenset[str] | None:
     """All columns that a step may make, as records hold them. None if an output may have any column."""
     listed = [_declared_columns(core, alike[0]) for alike in _group_alike_outputs(outputs)]
     return frozenset(name for columns in listed for name in columns) if all(listed) else None
 
 
-def _group_alike_outputs(outputs: Iterable[OutputForm]) -> Iterator[list[OutputForm]]:
+def _group_alike_outputs(outputs: Iterable[OutputSpec]) -> Iterator[list[OutputSpec]]:
     """Outputs in a row that have the same origins and belong to one class, such as the partitions of an asset."""
     declarations = attrgetter("asset", "columns", "media_type", "reversible", "external_effect", "reads")
     return (list(alike) for _, alike in groupby(outputs, declarations))
 
 
-def run_of(form: StepForm) -> str:
+def run_of(form: StepRequest) -> str:
     """The run that a step belongs to: the run that its own one continues, or else its own."""
     return form.continues or form.run
 
 
-def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "staged") -> Draft:
+def draft(
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, way: ExecutionMode = "staged"
+) -> IntentDraft:
     """Write the intent of a step, in one way.
 
     Raises:
@@ -223,7 +227,9 @@ def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "s
     ticket = ticket_of(core, form.ticket, run)
     credential = credential_of(core, form, defaults)
     purpose = purpose_of(core, form.purpose or defaults.purpose)
-    require_purpose(core, purpose, credential.body, is_known=isinstance(form, Share) and form.purpose_known)
+    require_purpose(
+        core, purpose, credential.body, is_known=isinstance(form, CoalitionStepRequest) and form.purpose_known
+    )
     realm = realm_of(way) or realm_under(credential.body)
     ids = assets_made(core, form)
     outputs = {ids[output.asset]: output for output in form.outputs}
@@ -276,12 +282,16 @@ def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "s
         under = (ticket.id,) if ticket is not None else ()
         intent = core.identity.author.write("intent", body, now, realm=realm, subject=under)
     except (LocalProtocolError, DecodeError) as exc:
-        raise Refused("intent_unwritable", misfit(exc, body), 422) from exc
+        raise RequestRefusedError("intent_unwritable", misfit(exc, body), 422) from exc
     offered = [ticket] if ticket is not None else []
     if form.context is not None:
         offered.append(attestation(core, intent.id, form.context, sources_named(classes)))
-    return Draft(
-        intent, tuple(offered), dedup, before, form.vouchable if isinstance(form, Share) else frozenset()
+    return IntentDraft(
+        intent,
+        tuple(offered),
+        dedup,
+        before,
+        form.vouchable if isinstance(form, CoalitionStepRequest) else frozenset(),
     )
 
 
@@ -290,10 +300,10 @@ def _has_outside_readers(core: CoalitionCore) -> bool:
     return core.coalitions.are_several and not core.is_alone
 
 
-def _run_reference(core: CoalitionCore, form: StepForm) -> RunReference:
+def _run_reference(core: CoalitionCore, form: StepRequest) -> RunReference:
     """The run as an intent names it. Refuses a run whose id does not show that it continues `form.continues`."""
     if form.continues and not continues(form.run, form.continues):
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             f"Run {form.run[:64]} is not a continuation of run {form.continues[:64]}. The request says that"
             " it replaces that run, but its ID was not derived from that run's ID.",
@@ -302,12 +312,12 @@ def _run_reference(core: CoalitionCore, form: StepForm) -> RunReference:
     step, job = form.step, form.job
     if _has_outside_readers(core):
         # Names of steps and jobs tell of other assets. Only voters who check a launch ticket need the job.
-        step = "" if isinstance(form, Share) and not form.is_whole else step
+        step = "" if isinstance(form, CoalitionStepRequest) and not form.is_whole else step
         job = job if form.ticket or form.credential else ""
     return RunReference(form.orchestrator[:255], run_of(form)[:RUN_CHARS], step[:255], job[:255])
 
 
-def sources_of(core: CoalitionCore, form: StepForm) -> dict[str, bytes]:
+def sources_of(core: CoalitionCore, form: StepRequest) -> dict[str, bytes]:
     """The digest of each output's source, by whole asset id. Records before the fourth edition cannot name any."""
     if form.sources is None or core.holdings.edition < Edition.FOURTH:
         return {}
@@ -315,13 +325,15 @@ def sources_of(core: CoalitionCore, form: StepForm) -> dict[str, bytes]:
     return {asset_id(core, name): digest for name, digest in digests.items()}
 
 
-def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
+def _classes(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[PartitionGroup, ...]:
     """One class per output asset with equal declarations; its items are the partitions."""
     inputs = _inputs(core, form, realm)
-    origins, all_inputs = _origins(core, form, inputs), _Origins(inputs, frozenset())
-    crossings: Mapping[str, tuple[Crossing, ...]] = form.crossings if isinstance(form, Share) else {}
+    origins, all_inputs = _origins(core, form, inputs), _OutputDependencies(inputs, frozenset())
+    crossings: Mapping[str, tuple[Crossing, ...]] = (
+        form.crossings if isinstance(form, CoalitionStepRequest) else {}
+    )
     sources = sources_of(core, form)
-    groups: dict[_ClassKey, list[str]] = {}
+    groups: dict[_PartitionGroupKey, list[str]] = {}
     for alike in _group_alike_outputs(form.outputs):
         output = alike[0]
         asset = asset_id(core, output.asset)
@@ -337,11 +349,11 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
     items = {slot: _items(core, slot[0], partitions, realm) for slot, partitions in groups.items()}
     try:
         slots = _parents_first(sorted(groups), origins)
-        classes: list[ItemClass] = []
+        classes: list[PartitionGroup] = []
         for slot in slots:
             asset, columns, media_type, reversible, external_effect, listed = slot
             origin = origins.get(asset, all_inputs)
-            group = ItemClass(
+            group = PartitionGroup(
                 asset=asset,
                 items=items[slot],
                 columns=columns,
@@ -357,18 +369,20 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
             classes.append(group)
         return tuple(classes)
     except ValueError as exc:
-        raise Refused("intent_unwritable", misfit(exc), 422) from exc
+        raise RequestRefusedError("intent_unwritable", misfit(exc), 422) from exc
 
 
 @dataclass(frozen=True, slots=True)
-class _Origins:
+class _OutputDependencies:
     """The origins of an output: versions that exist, and assets that the same step makes first."""
 
     inputs: tuple[bytes, ...]
     parents: frozenset[str]
 
 
-def _origins(core: CoalitionCore, form: StepForm, inputs: Iterable[bytes]) -> dict[str, _Origins]:
+def _origins(
+    core: CoalitionCore, form: StepRequest, inputs: Iterable[bytes]
+) -> dict[str, _OutputDependencies]:
     """The origins of each asset for which the step names them. Other assets are made from all inputs of the step.
 
     Records of the first edition cannot name them.
@@ -379,19 +393,21 @@ def _origins(core: CoalitionCore, form: StepForm, inputs: Iterable[bytes]) -> di
     outputs = set(assets_made(core, form).values())
     versions: dict[str, list[bytes]] = {}
     for version in inputs:
-        record = core.holdings.get(version, Actuation)
+        record = core.holdings.get(version, MaterializationRecord)
         versions.setdefault(record.body.asset if record is not None else "", []).append(version)
-    origins: dict[str, _Origins] = {}
+    origins: dict[str, _OutputDependencies] = {}
     for output in naming:
         asset = asset_id(core, output.asset)
         read = {asset_id(core, name) for name in output.reads or ()}
         if asset not in origins:
             sources = sorted(version for name in read for version in versions.get(name, ()))
-            origins[asset] = _Origins(tuple(sources), frozenset(read & outputs - {asset}))
+            origins[asset] = _OutputDependencies(tuple(sources), frozenset(read & outputs - {asset}))
     return origins
 
 
-def _parents_first(slots: list[_ClassKey], origins: Mapping[str, _Origins]) -> list[_ClassKey]:
+def _parents_first(
+    slots: list[_PartitionGroupKey], origins: Mapping[str, _OutputDependencies]
+) -> list[_PartitionGroupKey]:
     """Order the classes of an intent. Raises `ValueError` if assets are made from each other."""
     if not origins:
         return slots
@@ -403,7 +419,7 @@ def _parents_first(slots: list[_ClassKey], origins: Mapping[str, _Origins]) -> l
     return sorted(slots, key=lambda slot: order[slot[0]])
 
 
-def _declared_columns(core: CoalitionCore, output: OutputForm) -> tuple[str, ...]:
+def _declared_columns(core: CoalitionCore, output: OutputSpec) -> tuple[str, ...]:
     """The columns that an output declares. If its definition declares none, signed policy may list them.
 
     An export has those of its list, whichever it declares.
@@ -428,12 +444,12 @@ def _require_partitions(asset: str, partitions: list[str]) -> None:
             "A partition key must be at most 255 characters, with no line breaks or other invisible"
             " characters."
         )
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"Invalid partition {partitions[0][:80]!r} for {asset}. {bound}", 422
         ) from exc
 
 
-def _items(core: CoalitionCore, asset: str, partitions: list[str], realm: str) -> tuple[Item, ...]:
+def _items(core: CoalitionCore, asset: str, partitions: list[str], realm: str) -> tuple[OutputPartition, ...]:
     _require_partitions(asset, partitions)
     # Numbers go on after a rollback, and over all realms and coalitions: each generation has one version for ever.
     # A copy of a store does not know what the original has made since. It goes on from the second in which it was
@@ -442,12 +458,12 @@ def _items(core: CoalitionCore, asset: str, partitions: list[str], realm: str) -
     latest = generations_made(core.coalitions, asset, partitions)
     before = replaced(core, asset, partitions, realm)
     return tuple(
-        Item(generation=max(latest[name], copied) + 1, partition=name, previous=before.get(name))
+        OutputPartition(generation=max(latest[name], copied) + 1, partition=name, previous=before.get(name))
         for name in sorted(partitions)
     )
 
 
-def _inputs(core: CoalitionCore, form: StepForm, realm: str) -> tuple[bytes, ...]:
+def _inputs(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[bytes, ...]:
     """The newest promoted actuation of every governed input that a realm can see."""
     kept = columns_made(core, form.outputs)
     newest, missing = versions_read(core, ((slot.asset, slot.partition) for slot in form.inputs), realm, kept)
@@ -457,7 +473,7 @@ def _inputs(core: CoalitionCore, form: StepForm, realm: str) -> tuple[bytes, ...
         slot = f"partition {partition!r} of {asset}" if partition else asset
         others = sorted({name for name, _ in missing} - {asset})
         also = f" or for {first_of(others)}" if others else ""
-        raise Refused(
+        raise RequestRefusedError(
             "input_without_lineage",
             f"This node has no materialization record for {slot}{also}.",
             409,
@@ -472,19 +488,21 @@ def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[b
     if first is None:
         return newest
     written = (
-        version.id for version in core.holdings.get_all(newest, Actuation) if version.body.intent == first.id
+        version.id
+        for version in core.holdings.get_all(newest, MaterializationRecord)
+        if version.body.intent == first.id
     )
     return {*first.body.inputs(), *written}
 
 
-def case_of(core: CoalitionCore, drafted: Draft) -> Case:
+def case_of(core: CoalitionCore, drafted: IntentDraft) -> EvaluationContext:
     """The case of an ask that is never sent, from the records that this node holds and the vouchers that it expects."""
     holdings, governance = core.holdings, governance_in(core)
     try:
         intent = verify(drafted.intent, holdings.directory).as_a(Intent)
         offered = [holdings.get(r.id) or verify(r, holdings.directory) for r in drafted.offered]
     except (VerificationError, DecodeError) as exc:
-        raise Refused("intent_unwritable", misfit(exc), 422) from exc
+        raise RequestRefusedError("intent_unwritable", misfit(exc), 422) from exc
     t = core.clock.now()
     relied = gather(intent, holdings, t, offered)
     body = relied.ask(intent.id, governance.epoch, t)

@@ -13,26 +13,31 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
-from comity.attestation.evaluation.evaluation_context import AssumedNeeds, Fault, Judgement
+from comity.attestation.evaluation.evaluation_context import AssumedNeeds, Evaluation, EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
-from comity.node.client.problems import Refused, format_clause
-from comity.node.client.step_schemas import StepForm, TermForm, WayOutcome, WayTried
+from comity.node.client.problems import RequestRefusedError, format_clause
+from comity.node.client.step_schemas import (
+    CodedReason,
+    ExecutionModePrediction,
+    PredictedOutcome,
+    StepRequest,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import decode_state
 from comity.node.derived_state.cause_display import causes_shown
 from comity.node.derived_state.evidence import foreseen
 from comity.node.derived_state.step_responses import PERMITTED
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in
-from comity.node.intents.drafting.drafts import Draft, Share, case_of, draft, run_of
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, defaults_in
+from comity.node.intents.drafting.drafts import CoalitionStepRequest, IntentDraft, case_of, draft, run_of
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.messages.coded_reasons import need_form
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.bodies.outcome import Mode, union
-from comity.protocol.decision_inputs.execution_modes import Way, least_harmful_first, way_in
+from comity.protocol.bodies.outcome import OutcomeKind, union
+from comity.protocol.decision_inputs.execution_modes import ExecutionMode, least_harmful_first, way_in
 
-WaysTried: TypeAlias = tuple[WayTried, ...]
+ExecutionModeTrials: TypeAlias = tuple[ExecutionModePrediction, ...]
 
-_STAGED: Final[tuple[Way, ...]] = ("staged",)
+_STAGED: Final[tuple[ExecutionMode, ...]] = ("staged",)
 _RISING: Final = ("refuse", "defer", "confirm", "restrict", "execute")
 
 
@@ -43,13 +48,13 @@ class ChosenDraft:
     `tried` is empty if there was nothing to choose.
     """
 
-    draft: Draft
-    way: Way
-    tried: WaysTried = ()
+    draft: IntentDraft
+    way: ExecutionMode
+    tried: ExecutionModeTrials = ()
 
 
 def draft_least_harmful(
-    core: CoalitionCore, form: StepForm, defaults: Defaults, tier: int = 0
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, tier: int = 0
 ) -> ChosenDraft:
     """Write the intent of a step in the least harmful way that serves it.
 
@@ -66,7 +71,7 @@ def draft_least_harmful(
     Raises:
         Refused: as `draft`.
     """
-    if isinstance(form, Share) and form.way is not None:
+    if isinstance(form, CoalitionStepRequest) and form.way is not None:
         return ChosenDraft(draft(core, form, defaults, form.way), form.way)
     ways = ways_that_serve(core, form, defaults)
     if ways == _STAGED:
@@ -77,7 +82,7 @@ def draft_least_harmful(
             if row.run == run_of(form) and row.step == form.step:
                 return ChosenDraft(drafted, way, tuple(decode_state(row.state).ways))
     granted = foreseen(core, form.context, tier)
-    outcomes: dict[Way, WayTried] = {
+    outcomes: dict[ExecutionMode, ExecutionModePrediction] = {
         way: lacking[way] if way in lacking else _try_way(core, way, drafts[way], granted) for way in ways
     }
     chosen = _choice(tuple(drafts), outcomes)
@@ -85,7 +90,7 @@ def draft_least_harmful(
     return ChosenDraft(drafts[chosen], chosen, tried)
 
 
-def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> Way:
+def way_for_all(shares: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults) -> ExecutionMode:
     """The one way in which a step works that several coalitions decide on, chosen as in `draft_least_harmful`.
 
     Raises:
@@ -94,10 +99,14 @@ def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) ->
     named = [
         ways_that_serve(c, form, defaults) for c, form in shares.items() if _ways_named(c, form, defaults)
     ]
-    ways = tuple[Way, ...](w for w in named[0] if all(w in served for served in named)) if named else _STAGED
+    ways = (
+        tuple[ExecutionMode, ...](w for w in named[0] if all(w in served for served in named))
+        if named
+        else _STAGED
+    )
     if not ways:
         names = " and ".join(core.name for core in shares)
-        raise Refused(
+        raise RequestRefusedError(
             "way_not_possible",
             f"The policies of {names} have no execution mode in common for this purpose.",
             409,
@@ -109,7 +118,9 @@ def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) ->
         asked = first.holdings.get(row.intent, Intent)
         if asked is not None and way_in(asked.header.realm) in ways:
             return way_in(asked.header.realm)
-    outcomes: dict[Way, WayTried] = {way: WayTried(way, "execute") for way in ways}
+    outcomes: dict[ExecutionMode, ExecutionModePrediction] = {
+        way: ExecutionModePrediction(way, "execute") for way in ways
+    }
     for core, share in shares.items():
         drafts, lacking = _drafts(core, share, defaults_in(core, defaults), ways)
         granted = foreseen(core, share.context)
@@ -120,8 +131,8 @@ def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) ->
 
 
 def _drafts(
-    core: CoalitionCore, form: StepForm, defaults: Defaults, ways: Sequence[Way]
-) -> tuple[dict[Way, Draft], dict[Way, WayTried]]:
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, ways: Sequence[ExecutionMode]
+) -> tuple[dict[ExecutionMode, IntentDraft], dict[ExecutionMode, ExecutionModePrediction]]:
     """The draft of each way, and the ways that have no draft because an input is missing there.
 
     A version that was made apart in one way is an input in that way alone.
@@ -129,21 +140,21 @@ def _drafts(
     Raises:
         Refused: as `draft`; also if an input is missing in every way.
     """
-    drafts: dict[Way, Draft] = {}
-    lacking: dict[Way, WayTried] = {}
+    drafts: dict[ExecutionMode, IntentDraft] = {}
+    lacking: dict[ExecutionMode, ExecutionModePrediction] = {}
     for way in ways:
         try:
             drafts[way] = draft(core, form, defaults, way)
-        except Refused as exc:
+        except RequestRefusedError as exc:
             if exc.code != "input_without_lineage" or (way == ways[-1] and not drafts):
                 raise
-            lacking[way] = WayTried(
-                way, "defer", causes=[TermForm(exc.code, message=format_clause(exc.message))]
+            lacking[way] = ExecutionModePrediction(
+                way, "defer", causes=[CodedReason(exc.code, message=format_clause(exc.message))]
             )
     return drafts, lacking
 
 
-def _ways_named(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[frozenset[str]]:
+def _ways_named(core: CoalitionCore, form: StepRequest, defaults: StepDefaults) -> list[frozenset[str]]:
     """The ways for the purpose of a step, by each policy that names some."""
     purpose = purpose_of(core, form.purpose or defaults.purpose)
     return [
@@ -154,7 +165,9 @@ def _ways_named(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list
     ]
 
 
-def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> tuple[Way, ...]:
+def ways_that_serve(
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+) -> tuple[ExecutionMode, ...]:
     """The ways that the purpose admits and that the step can do, the least harmful first.
 
     If several policies name ways for a purpose, only the ways that all of them name are admitted.
@@ -169,7 +182,7 @@ def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> 
     ways = least_harmful_first(way for way in serving.difference(unfit) if able or way == "staged")
     if not ways:
         served = ", ".join(sorted(serving)) or "none, because the policies have no mode in common"
-        raise Refused(
+        raise RequestRefusedError(
             "way_not_possible",
             f"This step does not support any execution mode allowed for the purpose {purpose}. Allowed"
             f" modes: {served}.",
@@ -181,7 +194,9 @@ def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> 
     return ways
 
 
-def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
+def _choice(
+    ways: tuple[ExecutionMode, ...], outcomes: dict[ExecutionMode, ExecutionModePrediction]
+) -> ExecutionMode:
     for way in ways:
         if outcomes[way].outcome in PERMITTED:
             return way
@@ -191,25 +206,29 @@ def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
     return ways[-1]
 
 
-def _try_way(core: CoalitionCore, way: Way, drafted: Draft, granted: AssumedNeeds) -> WayTried:
+def _try_way(
+    core: CoalitionCore, way: ExecutionMode, drafted: IntentDraft, granted: AssumedNeeds
+) -> ExecutionModePrediction:
     """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
     judgement = judge(replace(case_of(core, drafted), granted=granted))
-    if isinstance(judgement, Fault):
-        return WayTried(way, "defer", causes=[TermForm(judgement.code, message=judgement.detail)])
+    if isinstance(judgement, EvaluationFault):
+        return ExecutionModePrediction(
+            way, "defer", causes=[CodedReason(judgement.code, message=judgement.detail)]
+        )
     outcomes = [judged.outcome for judged in judgement.classes]
     needs = union(*(outcome.needs for outcome in outcomes))
-    verdict: WayOutcome = outcome_of(judgement)
+    verdict: PredictedOutcome = outcome_of(judgement)
     causes = causes_shown(core, union(*(outcome.causes for outcome in outcomes)), verdict)
     if verdict == "defer" and needs and all(need.code in ("approval", "code_review") for need in needs):
         verdict = "confirm"
-    return WayTried(way, verdict, causes=causes, needs=[need_form(need) for need in needs])
+    return ExecutionModePrediction(way, verdict, causes=causes, needs=[need_form(need) for need in needs])
 
 
-def outcome_of(judgement: Judgement) -> Literal["execute", "restrict", "defer", "refuse"]:
+def outcome_of(judgement: Evaluation) -> Literal["execute", "restrict", "defer", "refuse"]:
     """The outcome for the whole step. It is `restrict` if only a part of the outputs may be made."""
     modes = [judged.outcome.mode for judged in judgement.classes]
-    if all(mode is Mode.EXECUTE for mode in modes):
+    if all(mode is OutcomeKind.EXECUTE for mode in modes):
         return "execute"
-    if any(mode.rank >= Mode.RESTRICT.rank for mode in modes):
+    if any(mode.rank >= OutcomeKind.RESTRICT.rank for mode in modes):
         return "restrict"
-    return "defer" if Mode.DEFER in modes else "refuse"
+    return "defer" if OutcomeKind.DEFER in modes else "refuse"

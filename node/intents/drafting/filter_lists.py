@@ -11,9 +11,9 @@ from comity.attestation.policy.count_lint import obligations_of
 from comity.attestation.policy.rules import ParsedRule
 from comity.attestation.policy.satisfiability import possible_for
 from comity.attestation.policy.vocabulary import PolicyNames
-from comity.node.access_checks.request import HeldVersion
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import InputForm, StepForm, TermForm
+from comity.node.access_checks.request import CoalitionVersion
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import CodedReason, InputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.derived_state.assets import asset_id
@@ -22,7 +22,7 @@ from comity.node.derived_state.record_limits import suggest_upgrade
 from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
 from comity.node.intents.drafting.deciding_coalitions import newest_version
 from comity.node.intents.drafting.drafts import assets_made
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.editions import Edition
@@ -33,7 +33,7 @@ from comity.protocol.pooling.records import is_answer
 from comity.protocol.serialization.encoding import decode, encode
 
 
-def with_lists(core: CoalitionCore, form: StepForm) -> StepForm:
+def with_lists(core: CoalitionCore, form: StepRequest) -> StepRequest:
     """A step that also reads the lists of its outputs. So it waits for a list, and its record names the version."""
     names = _lists_by_output(core, form)
     if not names:
@@ -48,10 +48,10 @@ def with_lists(core: CoalitionCore, form: StepForm) -> StepForm:
         else replace(output, reads=list(dict.fromkeys([*output.reads, *names[asset_id(core, output.asset)]])))
         for output in form.outputs
     ]
-    return replace(form, inputs=[*form.inputs, *map(InputForm, new)], outputs=outputs)
+    return replace(form, inputs=[*form.inputs, *map(InputSpec, new)], outputs=outputs)
 
 
-def _lists_by_output(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
+def _lists_by_output(core: CoalitionCore, form: StepRequest) -> dict[str, list[str]]:
     """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
     policies = (policy for holder in core.coalitions.with_copy(core) for policy in holder.policies)
     bundles = [bundle for bundle in policies if "_listed" in bundle.policy.rules]
@@ -84,12 +84,14 @@ def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]
     return lists
 
 
-def list_read(core: CoalitionCore, intent: bytes, name: str) -> HeldVersion | None:
+def list_read(core: CoalitionCore, intent: bytes, name: str) -> CoalitionVersion | None:
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
-    asset, by_partition = asset_id(core, name), dict[str, HeldVersion]()
+    asset, by_partition = asset_id(core, name), dict[str, CoalitionVersion]()
     for holder, intent_id in together(core, intent):
         asked = holder.holdings.get(intent_id, Intent)
-        for version in holder.holdings.get_all(asked.body.inputs() if asked is not None else (), Actuation):
+        for version in holder.holdings.get_all(
+            asked.body.inputs() if asked is not None else (), MaterializationRecord
+        ):
             if version.body.asset == asset:
                 by_partition[version.body.partition] = holder, version
     return by_partition.get("") if len(by_partition) == 1 else None
@@ -106,11 +108,11 @@ def require_periods_known(core: CoalitionCore) -> None:
             f"A rule with `{PERIOD}` applies to this data, but {core.name} does not support withdrawal"
             " periods yet."
         )
-        raise Refused("crossing_not_possible", text, 409, suggest_upgrade(core.name))
+        raise RequestRefusedError("crossing_not_possible", text, 409, suggest_upgrade(core.name))
 
 
 def require_lists_of_step(
-    core: CoalitionCore, form: StepForm, obligations: Iterable[Obligation | TermForm]
+    core: CoalitionCore, form: StepRequest, obligations: Iterable[Obligation | CodedReason]
 ) -> None:
     """Refuse a step if a list waits that its obligations name, or that was applied to its inputs.
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from comity.node.client.problems import Refused, first_of
+from comity.node.client.problems import RequestRefusedError, first_of
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.editions import Edition
@@ -50,7 +50,7 @@ def require_purpose(
         Refused: `purpose_missing`, `form_invalid`, `purpose_unknown`.
     """
     if not purpose:
-        raise Refused(
+        raise RequestRefusedError(
             "purpose_missing",
             "The step does not specify a purpose, and the node has no default purpose.",
             422,
@@ -65,7 +65,7 @@ def require_purpose(
             f"Invalid purpose {purpose!r:.80}. Use the name from the policy, which contains only lowercase"
             " letters, digits, and underscores."
         )
-        raise Refused("form_invalid", message, 422) from exc
+        raise RequestRefusedError("form_invalid", message, 422) from exc
     known = sorted(_purposes_named(core))
     if core.holdings.edition is Edition.FIRST or not known or purpose in {*known, *credential.purposes}:
         return
@@ -73,7 +73,7 @@ def require_purpose(
         return
     of = f" of {core.name}" if core.coalitions.are_several else ""
     near = difflib.get_close_matches(purpose, known, n=1)
-    raise Refused(
+    raise RequestRefusedError(
         "purpose_unknown",
         f"The purpose {purpose} is not defined in any policy{of}."
         + (f" Did you mean {near[0]}?" if near else f" Available purposes: {first_of(known)}."),

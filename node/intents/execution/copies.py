@@ -23,18 +23,18 @@ from comity.attestation.state_machines.releases import (
     recipients_waited_for,
     release,
 )
-from comity.node.access_checks.authorization import Cleared, NotCleared, clear
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
 from comity.node.access_checks.copy_status import copy_causes, copy_request, results_in
-from comity.node.access_checks.request import Request, UnmetCondition
+from comity.node.access_checks.request import AccessRequest, UnmetCondition
 from comity.node.client.governance_schemas import (
     EVERYBODY,
     ApprovedCopy,
-    KeptResults,
-    ReleaseAnswer,
-    ReleaseForm,
+    ReleaseRequest,
+    ReleaseResponse,
+    RetainedVersions,
 )
-from comity.node.client.problems import Refused, not_found
-from comity.node.client.step_schemas import GovernanceForm, PublishedForm
+from comity.node.client.problems import RequestRefusedError, not_found
+from comity.node.client.step_schemas import GovernanceSummary, PublicationRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
 from comity.node.derived_state.assets import ADOPTION, named_here
@@ -44,11 +44,11 @@ from comity.node.intents.execution.out_of_date_versions import old_version
 from comity.node.intents.execution.reported_refusals import forget_copies, note_held_back
 from comity.node.intents.execution.sidecars import sidecar_for
 from comity.node.messages.coded_reasons import governance_form
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import write_file
-from comity.node.node_dir.wildcard_copies import Note
+from comity.node.node_dir.wildcard_copies import WildcardCopy
 from comity.node.store.head_names import filed_as
-from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.identifiers import sha256
@@ -56,8 +56,8 @@ from comity.protocol.serialization.verified import VerifiedRecord, is_a
 
 
 def releasable_to(
-    core: CoalitionCore, actuation: bytes, form: ReleaseForm, *, through_node: bool = False
-) -> ReleaseAnswer:
+    core: CoalitionCore, actuation: bytes, form: ReleaseRequest, *, through_node: bool = False
+) -> ReleaseResponse:
     """Whether a member, or everybody else, may get a copy of a version of this organization now.
 
     The version must be valid under today's rules, policy must release it, and its approvers and owners must agree
@@ -71,11 +71,13 @@ def releasable_to(
     version, _ = _own_version(core, actuation)
     is_known = form.member == EVERYBODY or form.member in core.holdings.epoch.members
     if not is_known and not core.coalitions.are_several:
-        raise Refused("form_invalid", f"{form.member!r:.80} is not a member of the coalition.", 422)
+        raise RequestRefusedError(
+            "form_invalid", f"{form.member!r:.80} is not a member of the coalition.", 422
+        )
     request = copy_request(core, version, form.member, in_clear=form.copying and not form.sealed)
     try:
         answer = _allow_copy(clear(request), copying=form.copying, through_node=through_node)
-    except NotCleared as refusal:
+    except AccessDeniedError as refusal:
         if refusal.code == OUT:
             raise
         answer = _refuse_copy(request, refusal.unmet, copying=form.copying)
@@ -91,14 +93,16 @@ def releasable_to(
     return answer
 
 
-def _allow_copy(cleared: Cleared[Literal["copy"]], *, copying: bool, through_node: bool) -> ReleaseAnswer:
+def _allow_copy(
+    cleared: AccessGrant[Literal["copy"]], *, copying: bool, through_node: bool
+) -> ReleaseResponse:
     """Allow a copy. If it is about to be made, its record is stored first, and its sidecar comes with the answer."""
     request = cleared.request
     (requested,), receiver = request.versions, request.receiver
     ((core, version),) = sharing(*requested, receiver)
     record = copy_record_id(core.holdings, version, receiver, in_exchange=copying and not through_node)
     if not copying:
-        return ReleaseAnswer(True, record=record.hex() if record else "")
+        return ReleaseResponse(True, record=record.hex() if record else "")
     _note_waiting(request)
     forget_copies(core, version, receiver)
     if record is None:
@@ -111,12 +115,12 @@ def _allow_copy(cleared: Cleared[Literal["copy"]], *, copying: bool, through_nod
             to_notify.update(lacking_for(core, version, receiver))
         core.publish([copy], to_notify & core.holdings.epoch.members.keys(), durable=bool(request.results))
         record = copy.id
-    return ReleaseAnswer(True, record=record.hex(), sidecar=sidecar_for(core, version.id))
+    return ReleaseResponse(True, record=record.hex(), sidecar=sidecar_for(core, version.id))
 
 
 def _refuse_copy(
-    request: Request[Literal["copy"]], unmet: Sequence[UnmetCondition], *, copying: bool
-) -> ReleaseAnswer:
+    request: AccessRequest[Literal["copy"]], unmet: Sequence[UnmetCondition], *, copying: bool
+) -> ReleaseResponse:
     """Answer with the causes, and with an earlier release if there is one. An attempt to copy is noted.
 
     If a version needs its own approval, the attempt also signs that it waits, once for each recipient. If the version
@@ -132,10 +136,10 @@ def _refuse_copy(
     if copying and len(records) == 1 and not core.is_set_back:
         _note_waiting(request)
     record = next(filter(None, records), b"")
-    return ReleaseAnswer(False, causes=copy_causes(request, unmet), record=record.hex())
+    return ReleaseResponse(False, causes=copy_causes(request, unmet), record=record.hex())
 
 
-def _note_waiting(request: Request[Literal["copy"]]) -> None:
+def _note_waiting(request: AccessRequest[Literal["copy"]]) -> None:
     """Record that a result waits in a store: in the coalitions that approve each version, and in the recipient's.
 
     The recipient's own coalition may have no `each_version`. By this record, its steps go on reading the last copy.
@@ -151,9 +155,9 @@ def _note_waiting(request: Request[Literal["copy"]]) -> None:
                 coalition.publish([waits], (), durable=True)
 
 
-def all_results_to_keep(core: CoalitionCore) -> Iterator[list[KeptResults] | None]:
+def all_results_to_keep(core: CoalitionCore) -> Iterator[list[RetainedVersions] | None]:
     """The versions to keep of each partition with results. Yields None between partitions, so that others get turns."""
-    partitions: list[KeptResults] = []
+    partitions: list[RetainedVersions] = []
     heads = ((coalition, head) for coalition in core.coalitions.present() for head in own_slots(coalition))
     slots = {(head.asset, head.partition): (coalition, head.actuation) for coalition, head in heads}
     for coalition, version_id in slots.values():
@@ -164,7 +168,7 @@ def all_results_to_keep(core: CoalitionCore) -> Iterator[list[KeptResults] | Non
     yield partitions
 
 
-def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str) -> KeptResults:
+def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str) -> RetainedVersions:
     """The digests of one partition's results that a store has to keep, and the copies that are approved.
 
     A result is a version that needs its own approval to leave. Each recipient's last copy is kept, and so are newer
@@ -186,7 +190,7 @@ def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str
         if result.state != "waiting"
     }
     approved = [ApprovedCopy(to, version.hex(), digests[version]) for (to, _), version in ready.items()]
-    return KeptResults(asset, partition, "", sorted(set(digests.values())), approved)
+    return RetainedVersions(asset, partition, "", sorted(set(digests.values())), approved)
 
 
 def require_store_with_copies(
@@ -204,7 +208,7 @@ def require_store_with_copies(
     for output in permitted_items(intent, permit, asset, partition):
         state = output.claim.state
         if any(checks_versions(policies, state, member) for member in recipients - {core.identity.member}):
-            raise Refused(
+            raise RequestRefusedError(
                 "store_without_copies",
                 f"Data of the class {' and '.join(state.data_classes)} requires approval of each version"
                 f" before it is exported (each_version), but Comity cannot hold {named_here(core, asset)}"
@@ -216,24 +220,28 @@ def require_store_with_copies(
             )
 
 
-def published(core: CoalitionCore, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:
+def published(
+    core: CoalitionCore, home: NodeDirectory, actuation: bytes, form: PublicationRequest
+) -> GovernanceSummary:
     """Note an asset if a wildcard publishes it, or else drop its note. Raises: Refused: `not_found`: no own version."""
     version, state = _own_version(core.coalitions.holder(actuation, core), actuation)
     asset = version.body.asset
     path = home.given_away / f"{sha256(asset.encode()).hex()[:32]}.json"
     if form.wildcard:
         home.given_away.mkdir(mode=0o700, exist_ok=True)
-        note = Note(asset, form.wildcard, form.copy, form.exchange, state.data_classes)
+        note = WildcardCopy(asset, form.wildcard, form.copy, form.exchange, state.data_classes)
         write_file(path, msgspec.json.encode(note))
     else:
         path.unlink(missing_ok=True)
     return governance_form(state)
 
 
-def _own_version(core: CoalitionCore, actuation: bytes) -> tuple[VerifiedRecord[Actuation], GovernanceState]:
+def _own_version(
+    core: CoalitionCore, actuation: bytes
+) -> tuple[VerifiedRecord[MaterializationRecord], GovernanceState]:
     record = core.holdings.get(actuation)
     state = record.header.governance if record is not None and record.member == core.identity.member else None
-    if not is_a(record, Actuation) or state is None:
+    if not is_a(record, MaterializationRecord) or state is None:
         kind = record.header.kind if record is not None else ""
         missing = f"This node has no version {actuation.hex()[:16]} written by your organization."
         raise not_found(actuation, kind, "a version written by your organization", missing, "")

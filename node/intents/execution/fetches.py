@@ -15,10 +15,10 @@ from typing import Literal, NamedTuple
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.claims import permitted_classes
 from comity.attestation.state_machines.releases import first_fetch, has_fetched
-from comity.node.access_checks.authorization import Cleared
-from comity.node.access_checks.request import HeldPermit, Request, permits_of
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.share_schemas import PartnerFile, RangeForm
+from comity.node.access_checks.authorization import AccessGrant
+from comity.node.access_checks.request import AccessRequest, CoalitionPermit, permits_of
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.share_schemas import FetchRangeRequest, PartnerFile
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id
 from comity.node.derived_state.results import VersionRecord, is_result, last_copied
@@ -27,9 +27,9 @@ from comity.node.derived_state.shares import file_type_of, newest_generation
 from comity.node.intents.execution import permitted_reads
 from comity.node.intents.execution.reported_refusals import forget_copies
 from comity.node.intents.execution.sealing_keys import given_before, record_release
-from comity.node.node_dir.shared_files import SharedFiles, size_of
-from comity.protocol.bodies.execution import Actuation, ShareRelease
-from comity.protocol.exchange.file_ranges import AskFiles, FileRange
+from comity.node.node_dir.shared_files import SharedFileStore, size_of
+from comity.protocol.bodies.execution import MaterializationRecord, ShareRelease
+from comity.protocol.exchange.file_ranges import FileRangeHeader, FileRangeRequest
 from comity.protocol.limits import FILE_RANGE_BYTES, INT_MAX, KEYS_MAX
 from comity.protocol.serialization.name_escaping import assets_as_written
 
@@ -37,8 +37,8 @@ from comity.protocol.serialization.name_escaping import assets_as_written
 
 
 def give(
-    core: CoalitionCore, files: SharedFiles, member: str, request: AskFiles
-) -> tuple[FileRange, list[Path]]:
+    core: CoalitionCore, files: SharedFileStore, member: str, request: FileRangeRequest
+) -> tuple[FileRangeHeader, list[Path]]:
     """The files of which a member's node gets a range now. They are on record as given when this returns.
 
     Raises:
@@ -46,7 +46,7 @@ def give(
     """
     held = permitted_reads.partners_permit(core, request.permit, "fetch")
     if held.intent.member != member:
-        raise Refused("fetch_refused", "The permit belongs to a different member.")
+        raise RequestRefusedError("fetch_refused", "The permit belongs to a different member.")
     first, *others = permitted_reads.own_inputs(held, request.versions, "fetch")
     first_size = size_of(files.path_of(first.body))
     versions, sizes = [first], [first_size or 0]
@@ -56,19 +56,19 @@ def give(
             break
         versions.append(version)
         sizes.append(size)
-    fetch = Request("fetch", core, [(core, version) for version in versions], [held], member)
+    fetch = AccessRequest("fetch", core, [(core, version) for version in versions], [held], member)
     cleared = permitted_reads.clear_for_reader(fetch)
     if first_size is None:
         raise _gone(core, first, member)
     if request.offset > first_size:
-        raise Refused(
+        raise RequestRefusedError(
             "fetch_refused", "The offset is past the end of the file that the download request refers to."
         )
     _record(cleared)
-    return FileRange(tuple(sizes)), [files.path_of(version.body) for version in versions]
+    return FileRangeHeader(tuple(sizes)), [files.path_of(version.body) for version in versions]
 
 
-def _gone(core: CoalitionCore, record: VersionRecord, member: str) -> Refused:
+def _gone(core: CoalitionCore, record: VersionRecord, member: str) -> RequestRefusedError:
     version = record.body
     words = f"version {version.generation} of {version.asset}" + (
         f"@{version.partition}" if version.partition else ""
@@ -83,11 +83,11 @@ def _gone(core: CoalitionCore, record: VersionRecord, member: str) -> Refused:
         newest = (last_copied(core, record, member) or record).body.generation
         text += " and have it approved"
     if newest > version.generation:
-        return Refused("version_replaced", f"A newer version has replaced {words}.")
-    return Refused("shared_file_missing", f"{text}.")
+        return RequestRefusedError("version_replaced", f"A newer version has replaced {words}.")
+    return RequestRefusedError("shared_file_missing", f"{text}.")
 
 
-def _record(cleared: Cleared[Literal["fetch"]]) -> None:
+def _record(cleared: AccessGrant[Literal["fetch"]]) -> None:
     """Record each version once for the permit. Its first fetch also counts as the member's copy."""
     request = cleared.request
     ((core, intent, permit),), member = request.permits, request.receiver
@@ -102,7 +102,7 @@ def _record(cleared: Cleared[Literal["fetch"]]) -> None:
         for version in uncopied
     ]
     if core.publish(copies, {member, *_owners_of(core, uncopied)}).rejected:
-        raise Refused("fetch_refused", "The writer's node could not record the transfer.")
+        raise RequestRefusedError("fetch_refused", "The writer's node could not record the transfer.")
     by_asset: defaultdict[str, list[bytes]] = defaultdict(list)
     for version in versions:
         by_asset[version.body.asset].append(version.id)
@@ -119,16 +119,16 @@ def _owners_of(core: CoalitionCore, versions: Sequence[VersionRecord]) -> set[st
 # At the reader
 
 
-class FileRequest(NamedTuple):
-    held: HeldPermit
+class OutgoingFileRequest(NamedTuple):
+    held: CoalitionPermit
     writer: str
-    ask: AskFiles
+    ask: FileRangeRequest
 
 
-def _permits(core: CoalitionCore, intent: bytes) -> list[HeldPermit]:
+def _permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit]:
     permits = permits_of(core, intent)
     if not permits:
-        raise Refused("permit_expired", "The intent does not currently have a permit.")
+        raise RequestRefusedError("permit_expired", "The intent does not currently have a permit.")
     return permits
 
 
@@ -149,25 +149,25 @@ def partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[Partner
     return [by_partition[partition] for partition in sorted(by_partition)]
 
 
-def file_request(core: CoalitionCore, form: RangeForm) -> FileRequest:
+def file_request(core: CoalitionCore, form: FetchRangeRequest) -> OutgoingFileRequest:
     """The request to the writer of some inputs of an own step. The writer checks that the permit names them.
 
     Raises:
         Refused: as `clear_or_renew`; `form_invalid`, `not_found`.
     """
     if not 1 <= len(form.versions) <= KEYS_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"The request field `versions` must have between 1 and {KEYS_MAX} entries.", 422
         )
     if not 0 <= form.offset <= INT_MAX:
-        raise Refused("form_invalid", "The request field `offset` is out of range.", 422)
+        raise RequestRefusedError("form_invalid", "The request field `offset` is out of range.", 422)
     ids = tuple(id_in_form(version, "versions") for version in form.versions)
     permits = _permits(core, id_in_form(form.intent, "intent"))
     if not form.offset:
         # The writer clears each range. This node also knows the step's permits in other coalitions.
-        permitted_reads.clear_or_renew(Request("own_key", core, permits=permits))
+        permitted_reads.clear_or_renew(AccessRequest("own_key", core, permits=permits))
     for held in permits:
-        version = held.core.holdings.get(ids[0], Actuation)
+        version = held.core.holdings.get(ids[0], MaterializationRecord)
         if version is None:
             continue
         if version.member == core.identity.member:
@@ -175,12 +175,12 @@ def file_request(core: CoalitionCore, form: RangeForm) -> FileRequest:
                 "This asset belongs to your organization. Refer to it with your own domain:"
                 f" {assets_as_written(version.body.asset)}"
             )
-            raise Refused("form_invalid", text, 422)
-        return FileRequest(held, version.member, AskFiles(held.permit.id, ids, form.offset))
-    raise Refused("not_found", "This version was not found in any of the step's coalitions.", 404)
+            raise RequestRefusedError("form_invalid", text, 422)
+        return OutgoingFileRequest(held, version.member, FileRangeRequest(held.permit.id, ids, form.offset))
+    raise RequestRefusedError("not_found", "This version was not found in any of the step's coalitions.", 404)
 
 
-def ask_again(lapsed: HeldPermit) -> None:
+def ask_again(lapsed: CoalitionPermit) -> None:
     """Ask the members again, because a writer has refused a permit as lapsed. Its clock may be ahead of this node's."""
     tracked = lapsed.core.requester.tracked(lapsed.intent.id)
     standing = tracked.standing_permit if tracked is not None else None

@@ -11,15 +11,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from comity.attestation.evaluation.inherited_classes import listing
-from comity.node.access_checks.request import HeldVersion
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import StepAnswer
+from comity.node.access_checks.request import CoalitionVersion
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import ADOPTION, asset_id, governance_in, named_here
 from comity.node.derived_state.automation_credentials import realm_under
 from comity.node.intents.execution.masking_lineage import (
-    Input,
-    Tracer,
+    MaskingTracer,
+    TracedInput,
     by_input,
     by_name,
     columns_in,
@@ -31,13 +31,18 @@ from comity.node.intents.execution.masking_lineage import (
     real_columns,
     replacements,
 )
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.column_classes import column_key
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, source_of
-from comity.protocol.decision_inputs.masked_columns import Earlier, Replaced, keys_compared, list_term
+from comity.protocol.decision_inputs.masked_columns import (
+    MaskedColumn,
+    UpstreamMasking,
+    keys_compared,
+    list_term,
+)
 from comity.protocol.decision_inputs.value_obligations import (
     CONDITIONS,
     FIXED,
@@ -61,7 +66,7 @@ def realm_of_keys(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     return realm_under(credential.body) if credential is not None else intent.header.realm
 
 
-class StepValues:
+class InputMaskingAnalyzer:
     """Finds the columns in one step's inputs whose values were replaced, and compares their keys with the step's.
 
     Args:
@@ -73,7 +78,7 @@ class StepValues:
         self,
         core: CoalitionCore,
         intent: VerifiedRecord[Intent],
-        answer: StepAnswer,
+        answer: StepResponse,
         key_of: Callable[[str], str],
     ) -> None:
         self._core, self._intent, self._key_of = core, intent, key_of
@@ -81,14 +86,14 @@ class StepValues:
             output.asset: [Obligation(term.code, term.parameters) for term in output.obligations]
             for output in answer.outputs
         }
-        self._outputs, self._tracer = outputs_of(core, intent.id), Tracer(core)
-        self._step = Replaced(
+        self._outputs, self._tracer = outputs_of(core, intent.id), MaskingTracer(core)
+        self._step = MaskedColumn(
             FIXED, "", "", core.identity.member, intent.body.purpose, realm_of_keys(core, intent)
         )
-        self._inputs: dict[str, list[Input]] = {}
+        self._inputs: dict[str, list[TracedInput]] = {}
         self._is_agent_step = intent.body.run.orchestrator == ORCHESTRATOR
 
-    def earlier(self) -> tuple[dict[str, Earlier], list[str]]:
+    def earlier(self) -> tuple[dict[str, UpstreamMasking], list[str]]:
         """For each output, the input columns that were masked before; and warnings of pseudonyms that may not join.
 
         Raises:
@@ -97,7 +102,7 @@ class StepValues:
         """
         if not self._may_matter():
             return {}, []
-        by_output: dict[str, Earlier] = {}
+        by_output: dict[str, UpstreamMasking] = {}
         warnings: dict[str, None] = {}
         run = self._intent.body.run
         is_adoption = (run.orchestrator, run.step) == ADOPTION
@@ -108,10 +113,10 @@ class StepValues:
             elif not self._is_agent_step and not is_adoption:
                 by_output[asset], warning = self._of_table(asset)
                 warnings[warning] = None
-        not_empty = {asset: earlier for asset, earlier in by_output.items() if earlier != Earlier()}
+        not_empty = {asset: earlier for asset, earlier in by_output.items() if earlier != UpstreamMasking()}
         return not_empty, list(filter(None, warnings))
 
-    def _of_table(self, asset: str) -> tuple[Earlier, str]:
+    def _of_table(self, asset: str) -> tuple[UpstreamMasking, str]:
         """The replacements in the inputs. Refuses if pseudonyms that should share a key do not; warns of others.
 
         Pseudonyms for different purposes, or under an own and a shared key, get at most a warning.
@@ -120,16 +125,18 @@ class StepValues:
         in_inputs, real = self._replacements_in(asset, inputs), real_columns(inputs)
         refusal, warning = keys_compared(in_inputs, is_step=True)
         if refusal:
-            raise Refused("pseudonyms_differ", refusal, 409)
+            raise RequestRefusedError("pseudonyms_differ", refusal, 409)
         # A column may have real values in one input, and pseudonyms of another key in a second. It loses its name,
         # because the record could not say whether it has pseudonyms of pseudonyms.
         followed = [
             replace(replaced, column="") if replaced.cure and replaced.column in real else replaced
             for replaced in in_inputs
         ]
-        return Earlier(followed), warning
+        return UpstreamMasking(followed), warning
 
-    def of_list(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> list[Replaced]:
+    def of_list(
+        self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+    ) -> list[MaskedColumn]:
         """The pseudonyms that a list may have."""
         return self._replacements_in("", self._tracer.inputs([(core, version)], ()))
 
@@ -145,14 +152,14 @@ class StepValues:
             or any(PSEUDONYM in bundle.policy.rules for bundle in bundles)
         )
 
-    def _inputs_of(self, asset: str) -> list[Input]:
+    def _inputs_of(self, asset: str) -> list[TracedInput]:
         if asset not in self._inputs:
             output, terms = self._outputs[asset], self._terms.get(asset, ())
             self._inputs[asset] = self._tracer.inputs(output.read.values(), terms)
             self._inputs[asset] += [self._planned_input(parent) for parent in sorted(output.parents)]
         return self._inputs[asset]
 
-    def _planned_input(self, asset: str) -> Input:
+    def _planned_input(self, asset: str) -> TracedInput:
         """Another output of the same step, as the input that it will be once its permit is applied."""
         name, columns = named_here(self._core, asset), self._outputs[asset].columns
         names = columns or {column for table in self._inputs_of(asset) for column in table.columns}
@@ -163,7 +170,7 @@ class StepValues:
             lambda kind: (self._key_of(kind),),
             lists_applied(self._core, terms, list(self._outputs[asset].read.values())),
         )
-        return Input(name, columns, made_from(self._inputs_of(asset), columns or None, new))
+        return TracedInput(name, columns, made_from(self._inputs_of(asset), columns or None, new))
 
     def _lists_read(self, asset: str) -> dict[str, str]:
         """The lists that an output reads. Maps each `list_term` with its generation to the term without it."""
@@ -176,7 +183,7 @@ class StepValues:
         read = lists_applied(self._core, terms, list(self._outputs[asset].read.values()))
         return {name: name.rpartition(" ")[0] for name, _ in read}
 
-    def _replacements_in(self, asset: str, inputs: Iterable[Input]) -> list[Replaced]:
+    def _replacements_in(self, asset: str, inputs: Iterable[TracedInput]) -> list[MaskedColumn]:
         """The replacements in some inputs, compared with the step. Each keeps only the lists that `asset` reads too."""
         lists = self._lists_read(asset)
         narrowed = (
@@ -187,7 +194,7 @@ class StepValues:
             {self._compare_with_step(replaced, is_extract=bool(source_of(asset))) for replaced in narrowed}
         )
 
-    def _compare_with_step(self, replaced: Replaced, *, is_extract: bool) -> Replaced:
+    def _compare_with_step(self, replaced: MaskedColumn, *, is_extract: bool) -> MaskedColumn:
         """Note on an input's pseudonyms whether they meet the step's obligation (`stays`), and how to remake them.
 
         They stay if they have the step's key. An extract also accepts a partner's for the same purpose and realm,
@@ -212,7 +219,7 @@ class StepValues:
             is_stale=is_own and is_alike and not has_key,
         )
 
-    def _of_extract(self, asset: str) -> Earlier:
+    def _of_extract(self, asset: str) -> UpstreamMasking:
         """The replacements and the row filters already met in the table from which a query's extract is taken.
 
         Refuses with `table_unusable` if an agent's values got pseudonyms or were looked up in a list, or if an agent's
@@ -224,7 +231,7 @@ class StepValues:
         table, read = made_from(inputs, None, ()), self._outputs[asset].read.values()
         probed = table.probed or self._tracer.chosen_list(read, self._terms[asset], table)
         if probed:
-            raise Refused(
+            raise RequestRefusedError(
                 "table_unusable",
                 f"{name} cannot be queried because an agent chose values in {probed} that were then"
                 " pseudonymized or looked up in a list. Because the agent knows those values, querying the"
@@ -235,9 +242,9 @@ class StepValues:
         met: dict[str, list[str]] = {}
         for condition, column in sorted(self._conditions_met(asset, versions)):
             met.setdefault(condition, []).append(column)
-        return Earlier(self._replacements_in(asset, inputs), met, table.by_agent)
+        return UpstreamMasking(self._replacements_in(asset, inputs), met, table.by_agent)
 
-    def _conditions_met(self, asset: str, versions: Sequence[HeldVersion]) -> Iterator[tuple[str, str]]:
+    def _conditions_met(self, asset: str, versions: Sequence[CoalitionVersion]) -> Iterator[tuple[str, str]]:
         """The row filters (lists, flags) that all versions have met, and whose column has no real values left to test.
 
         Raises:
@@ -270,10 +277,10 @@ class StepValues:
                         f" list {listed}, and the latest version can no longer be applied to it. Materialize"
                         f" {name} again."
                     )
-                    raise Refused("table_unusable", message, 409)
+                    raise RequestRefusedError("table_unusable", message, 409)
 
     def _condition_state(
-        self, core: CoalitionCore, version: VerifiedRecord[Actuation], condition: str, column: str
+        self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], condition: str, column: str
     ) -> tuple[set[str], bool]:
         """How a version has met a condition, and whether the column still has real values to test it again.
 

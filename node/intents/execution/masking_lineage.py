@@ -13,18 +13,18 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from comity.attestation.evaluation.claims import permitted_classes, read_version
-from comity.node.access_checks.request import HeldVersion
+from comity.node.access_checks.request import CoalitionVersion
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, crossed_into, together
 from comity.node.derived_state.assets import asset_id, named_here
 from comity.node.derived_state.class_obligations import keyed_obligations
-from comity.protocol.bodies.execution import Actuation, Intent, Permit, Start
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Start
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, source_of
 from comity.protocol.decision_inputs.masked_columns import (
     OLDER_ROWS,
-    Replaced,
+    MaskedColumn,
     after,
     list_term,
     lists_met,
@@ -48,7 +48,7 @@ TRACES_KEPT_MAX: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class Trace:
+class MaskingTrace:
     """The replacements behind a version. A list is named with the generation that was applied.
 
     Attributes:
@@ -58,7 +58,7 @@ class Trace:
         is_whole: whether all records behind it are held.
     """
 
-    replaced: frozenset[Replaced] = frozenset()
+    replaced: frozenset[MaskedColumn] = frozenset()
     by_agent: str = ""
     probed: str = ""
     lists: frozenset[str] = frozenset()
@@ -66,16 +66,16 @@ class Trace:
 
 
 @dataclass(frozen=True, slots=True)
-class Input:
+class TracedInput:
     """A version, or an output of the same step, that something is made from. `columns` are in lower case."""
 
     name: str
     columns: frozenset[str]
-    trace: Trace
+    trace: MaskingTrace
     is_list: bool = False
 
 
-_KEPT: Final = WeakKeyDictionary[object, dict[bytes, Trace]]()
+_KEPT: Final = WeakKeyDictionary[object, dict[bytes, MaskingTrace]]()
 
 
 def columns_in(spelled: Iterable[str]) -> frozenset[str]:
@@ -83,7 +83,7 @@ def columns_in(spelled: Iterable[str]) -> frozenset[str]:
 
 
 def lists_applied(
-    core: CoalitionCore, terms: Iterable[Obligation], read: Sequence[HeldVersion]
+    core: CoalitionCore, terms: Iterable[Obligation], read: Sequence[CoalitionVersion]
 ) -> set[tuple[str, str]]:
     """The lists of some obligations with the generation that was read, each with its column."""
     generations = {version.body.asset: version.body.generation for _, version in read}
@@ -99,7 +99,9 @@ def lists_applied(
     return applied
 
 
-def obligations_of(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[Obligation, ...]:
+def obligations_of(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> tuple[Obligation, ...]:
     """The obligations of a version's permit, and those for classes in its other coalitions."""
     permitted = read_version(version.body, core.holdings.get)
     if permitted is None:
@@ -131,9 +133,11 @@ def by_name(terms: Iterable[Obligation], names: Collection[str]) -> Iterator[Obl
             yield Obligation(term.code, {**options, "column": column})
 
 
-def read_for(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[list[HeldVersion], bool]:
+def read_for(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> tuple[list[CoalitionVersion], bool]:
     """The versions that a version is made from, in any coalition, and whether all of them are held."""
-    own = [(core, source) for source in core.holdings.get_all(version.body.inputs, Actuation)]
+    own = [(core, source) for source in core.holdings.get_all(version.body.inputs, MaterializationRecord)]
     crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, version))
     is_whole = len(own) == len(version.body.inputs)
     return [*own, *(source for sources in crossed for source in sources)], is_whole
@@ -141,7 +145,9 @@ def read_for(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[l
 
 @dataclass(slots=True)
 class StepOutput:
-    read: dict[tuple[str, str], HeldVersion] = field(default_factory=dict[tuple[str, str], HeldVersion])
+    read: dict[tuple[str, str], CoalitionVersion] = field(
+        default_factory=dict[tuple[str, str], CoalitionVersion]
+    )
     parents: set[str] = field(default_factory=set[str])
     columns: frozenset[str] = frozenset()
 
@@ -155,7 +161,7 @@ def outputs_of(core: CoalitionCore, intent_id: bytes) -> dict[str, StepOutput]:
             continue
         for group in intent.body.classes:
             output = outputs.setdefault(group.asset, StepOutput(columns=columns_in(group.columns)))
-            versions = coalition.holdings.get_all(sorted(group.all_inputs()), Actuation)
+            versions = coalition.holdings.get_all(sorted(group.all_inputs()), MaterializationRecord)
             inputs = [(coalition, version) for version in versions]
             for crossing in group.crossings:
                 for slot in crossed.get(crossing.origin, ()):
@@ -166,11 +172,11 @@ def outputs_of(core: CoalitionCore, intent_id: bytes) -> dict[str, StepOutput]:
     return outputs
 
 
-def by_input(inputs: Iterable[Input]) -> set[Replaced]:
+def by_input(inputs: Iterable[TracedInput]) -> set[MaskedColumn]:
     return {replace(replaced, via=table.name) for table in inputs for replaced in table.trace.replaced}
 
 
-def real_columns(inputs: Iterable[Input]) -> set[str]:
+def real_columns(inputs: Iterable[TracedInput]) -> set[str]:
     """The columns that some input has with its real values. A column of that name may have those, or replaced ones."""
     real: set[str] = set()
     for table in inputs:
@@ -179,13 +185,15 @@ def real_columns(inputs: Iterable[Input]) -> set[str]:
     return real
 
 
-def made_from(inputs: Sequence[Input], columns: Collection[str] | None, new: Iterable[Replaced]) -> Trace:
+def made_from(
+    inputs: Sequence[TracedInput], columns: Collection[str] | None, new: Iterable[MaskedColumn]
+) -> MaskingTrace:
     """The trace of a table that is made from `inputs` under the `new` replacements. `columns` is None for all columns.
 
     A replacement is inherited if the table has its column, and no input has real values under that name. Other
     pseudonyms are inherited without a column, because they may be in any.
     """
-    real, in_table = real_columns(inputs), set[Replaced]()
+    real, in_table = real_columns(inputs), set[MaskedColumn]()
     for replaced in by_input(inputs):
         if replaced.column not in real and (columns is None or replaced.column in columns):
             in_table.add(replaced)
@@ -195,7 +203,7 @@ def made_from(inputs: Sequence[Input], columns: Collection[str] | None, new: Ite
         if columns is None or replaced.column in columns:
             in_table = after(in_table, replaced)
     traces = [table.trace for table in inputs]
-    return Trace(
+    return MaskingTrace(
         frozenset(replace(replaced, via="") for replaced in in_table),
         max((trace.by_agent for trace in traces), default=""),
         max((trace.probed for trace in traces), default=""),
@@ -205,12 +213,12 @@ def made_from(inputs: Sequence[Input], columns: Collection[str] | None, new: Ite
 
 def replacements(
     terms: Sequence[Obligation],
-    template: Replaced,
+    template: MaskedColumn,
     keys: Callable[[str], tuple[str, ...]],
     lists: Collection[tuple[str, str]],
-) -> list[Replaced]:
+) -> list[MaskedColumn]:
     """The strictest replacement of each column under some obligations. `keys` gives the ids for a kind of key."""
-    by_column: dict[str, Replaced] = {}
+    by_column: dict[str, MaskedColumn] = {}
     for term in (term for code in reversed(REPLACEMENTS) for term in terms if term.code == code):
         kind = str(term.parameters.get("key", OWN)) if term.code == PSEUDONYM else ""
         for column in (name.casefold() for name in columns_of(term.parameters)):
@@ -223,20 +231,20 @@ def replacements(
     return list(by_column.values())
 
 
-class Tracer:
+class MaskingTracer:
     """Reads the lineage of versions for one request. Only complete traces are shared with later requests."""
 
     def __init__(self, core: CoalitionCore) -> None:
         self._kept = _KEPT.setdefault(core.coalitions, {})
-        self._partial: dict[bytes, Trace] = {}
+        self._partial: dict[bytes, MaskingTrace] = {}
         if len(self._kept) > TRACES_KEPT_MAX:
             self._kept.clear()
 
-    def inputs(self, read: Iterable[HeldVersion], terms: Iterable[Obligation]) -> list[Input]:
+    def inputs(self, read: Iterable[CoalitionVersion], terms: Iterable[Obligation]) -> list[TracedInput]:
         """Some versions as inputs. The lists of the obligations give no values to a table, and are left out."""
         lists = [str(term.parameters.get("list")) for term in terms if term.code in LISTS]
         tables = (
-            Input(
+            TracedInput(
                 named_here(coalition, version.body.asset),
                 columns_in(version.body.content.columns),
                 self.trace(coalition, version),
@@ -247,7 +255,7 @@ class Tracer:
         )
         return list(dict.fromkeys(tables))
 
-    def trace(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Trace:
+    def trace(self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> MaskingTrace:
         """The trace of a version. If records are missing, it is cached only for this request: they may yet arrive."""
         # A table that is made from itself has a lineage that is too deep for recursion.
         pending = [((core, version), False)]
@@ -257,12 +265,14 @@ class Tracer:
                 trace = self._compute_trace(coalition, ancestor)
                 (self._kept if trace.is_whole else self._partial)[ancestor.id] = trace
             elif ancestor.id not in self._kept and ancestor.id not in self._partial:
-                self._partial[ancestor.id] = Trace(is_whole=False)
+                self._partial[ancestor.id] = MaskingTrace(is_whole=False)
                 pending.append(((coalition, ancestor), True))
                 pending += [(source, False) for source in read_for(coalition, ancestor)[0]]
         return self._kept.get(version.id) or self._partial[version.id]
 
-    def _compute_trace(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Trace:
+    def _compute_trace(
+        self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+    ) -> MaskingTrace:
         """Find a version's masked columns from its inputs and its permit. Older rows void the inputs' lists.
 
         The version is `probed`, so closed to queries, if an agent's values got pseudonyms or were looked up in a list
@@ -272,7 +282,7 @@ class Tracer:
         terms, name = obligations_of(core, version), named_here(core, version.body.asset)
         intent, state = core.holdings.get(version.body.intent, Intent), version.header.governance
         realm = PRODUCTION if version.header.realm in APART else version.header.realm
-        template = Replaced(
+        template = MaskedColumn(
             FIXED, name, "", version.member, state.purpose if state is not None else "", realm
         )
         is_own = version.member == core.identity.member
@@ -292,7 +302,7 @@ class Tracer:
             )
             # The request is kept with its version only after the version is recorded.
             is_whole = trace.is_whole and (met is not None or not is_own)
-            trace = Trace(replaced, name, trace.probed, frozenset(met or ()), is_whole)
+            trace = MaskingTrace(replaced, name, trace.probed, frozenset(met or ()), is_whole)
         has_lists = any(term.code in LISTS for term in terms)
         extracts_met_lists = bool(lists) and {term for term, _ in lists} <= trace.lists
         is_looked_up = has_lists and not extracts_met_lists
@@ -301,7 +311,9 @@ class Tracer:
             return replace(trace, probed=name)
         return trace
 
-    def chosen_list(self, read: Iterable[HeldVersion], terms: Sequence[Obligation], table: Trace) -> str:
+    def chosen_list(
+        self, read: Iterable[CoalitionVersion], terms: Sequence[Obligation], table: MaskingTrace
+    ) -> str:
         """The name of a list whose entries an agent has chosen, if it filters a table with pseudonyms; otherwise empty.
 
         The agent could see which pseudonyms the list removes, and so learn who is behind them.
@@ -317,14 +329,14 @@ class Tracer:
         return ""
 
 
-def _forget_lists(table: Input) -> Input:
+def _forget_lists(table: TracedInput) -> TracedInput:
     """An input as it counts for a version with older rows, which may not have met the input's lists."""
     return replace(table, trace=replace(table.trace, replaced=frozenset(without_lists(table.trace.replaced))))
 
 
 def _with_extracts(
-    in_table: frozenset[Replaced], version: VerifiedRecord[Actuation], template: Replaced
-) -> frozenset[Replaced]:
+    in_table: frozenset[MaskedColumn], version: VerifiedRecord[MaterializationRecord], template: MaskedColumn
+) -> frozenset[MaskedColumn]:
     """The replacements of an agent's version, with the pseudonyms that were computed for its extracts."""
     for kind, _, key in (
         key_name.partition(":") for key_name in version.body.pseudonym_keys if ":" in key_name
@@ -339,7 +351,7 @@ def _with_extracts(
 
 
 def _lists_of_extracts(
-    core: CoalitionCore, version: VerifiedRecord[Actuation], tables: Collection[str]
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], tables: Collection[str]
 ) -> set[str] | None:
     """The lists that were applied to the extracts behind an agent's version; None if this node does not know."""
     started, requests = core.holdings.get(version.body.start, Start), core.coalitions.agent_requests

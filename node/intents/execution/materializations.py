@@ -17,18 +17,18 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evaluation.claims import PermittedItem, permitted_classes, permitted_items
+from comity.attestation.evaluation.claims import PermittedPartition, permitted_classes, permitted_items
 from comity.attestation.evaluation.inherited_classes import labels_of
 from comity.attestation.evaluation.lineage import state_after
 from comity.node.access_checks.authorization import clear
-from comity.node.access_checks.request import HeldPermit, Request
-from comity.node.client.problems import Refused, id_in_form
+from comity.node.access_checks.request import AccessRequest, CoalitionPermit
+from comity.node.client.problems import RequestRefusedError, id_in_form
 from comity.node.client.step_schemas import (
     STARTED_TOGETHER_MAX,
-    ActuationAnswer,
-    ActuationForm,
-    DiscardAnswer,
-    DiscardForm,
+    DiscardRequest,
+    DiscardResponse,
+    MaterializationRequest,
+    MaterializationResponse,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
@@ -47,9 +47,17 @@ from comity.node.intents.execution.sidecars import sidecar_for
 from comity.node.intents.execution.verifications import verification_of
 from comity.node.messages.coded_reasons import cause_of
 from comity.node.messages.validation_errors import misfit
-from comity.node.store.rows import Withheld
-from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, SharedFile, Start
-from comity.protocol.bodies.outcome import Mode
+from comity.node.store.rows import WithheldRow
+from comity.protocol.bodies.execution import (
+    Content,
+    Intent,
+    MaterializationRecord,
+    Metering,
+    Permit,
+    SharedFile,
+    Start,
+)
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.column_classes import column_key
 from comity.protocol.decision_inputs.editions import Edition, excess
 from comity.protocol.decision_inputs.execution_modes import way_in
@@ -69,14 +77,16 @@ SIDECARS_CHARS: Final = 4 * 1_048_576
 """Characters of sidecars in one answer. Once an answer has more, no other version joins it."""
 
 
-class _Work(NamedTuple):
+class _StartedWork(NamedTuple):
     asset: str
     start: VerifiedRecord[Start]
     permit: VerifiedRecord[Permit]
     intent: VerifiedRecord[Intent]
 
 
-def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) -> ActuationAnswer:
+def actuate(
+    core: CoalitionCore, form: MaterializationRequest, *, repeats: bool = False
+) -> MaterializationResponse:
     """Record the output of a start as a promoted version, and answer with the sidecar to store beside it.
 
     Every deciding coalition must accept the version before any records it. Its permit must cover it and be unused for
@@ -91,7 +101,7 @@ def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) 
         Refused: `form_invalid`, `salt_needed`; for the first version, as `_recordable` and `_sign_actuation`.
     """
     if len(form.also) > STARTED_TOGETHER_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"The request field `also` can have at most {STARTED_TOGETHER_MAX} versions.", 422
         )
     requested = (form, *form.also)
@@ -102,7 +112,7 @@ def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) 
         replace(output, intent=first_intent.hex()) if output.intent == form.intent else output
         for output in requested
     ]
-    twins: dict[CoalitionCore, list[ActuationForm]] = {}
+    twins: dict[CoalitionCore, list[MaterializationRequest]] = {}
     for coalition, intent in others:
         starts = _twin_starts(coalition, intent, first, form)
         twins[coalition] = [
@@ -121,10 +131,10 @@ def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) 
     return replace(answers[0], also=answers[1:])
 
 
-def _require_seal_of_start(form: ActuationForm) -> None:
+def _require_seal_of_start(form: MaterializationRequest) -> None:
     """Refuse a seal with another version's salt: a permit to read this version would get the other version's key."""
     if form.seal and form.seal[SECRET_ID_BYTES:] != salt_of(id_in_form(form.start, "start"), form.partition):
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             "The request field `seal` does not match the seal that was issued when the step started. The"
             " seal identifies the version's encryption key.",
@@ -132,14 +142,19 @@ def _require_seal_of_start(form: ActuationForm) -> None:
         )
 
 
-def _step_of(forms: Mapping[CoalitionCore, ActuationForm | DiscardForm]) -> tuple[list[PermittedIntent], str]:
+def _step_of(
+    forms: Mapping[CoalitionCore, MaterializationRequest | DiscardRequest],
+) -> tuple[list[PermittedIntent], str]:
     work_in = {coalition: _work_of(coalition, form) for coalition, form in forms.items()}
     step = [(coalition, work.intent, work.permit) for coalition, work in work_in.items()]
     return step, next(iter(work_in.values())).asset
 
 
 def _require_salt(
-    first_forms: Mapping[CoalitionCore, ActuationForm], forms: Sequence[ActuationForm], *, repeats: bool
+    first_forms: Mapping[CoalitionCore, MaterializationRequest],
+    forms: Sequence[MaterializationRequest],
+    *,
+    repeats: bool,
 ) -> None:
     """Refuse new versions of one asset if a digest lacks a required salt: members could confirm a guess at the content.
 
@@ -155,7 +170,7 @@ def _require_salt(
     first_coalition, _, _ = step[0]
     candidates = _recordable(first_coalition, forms, repeats=repeats)
     if any(candidate.recorded is None for candidate in candidates):
-        raise Refused(
+        raise RequestRefusedError(
             "salt_needed",
             f"{asset} is sealed or covered by each_version, but its digest is not salted, so other members"
             " could use the digest to confirm a guess about its content. (The each_version policy setting"
@@ -167,17 +182,17 @@ def _require_salt(
         )
 
 
-def _deciders(core: CoalitionCore, form: ActuationForm | DiscardForm) -> LinkedIntents:
+def _deciders(core: CoalitionCore, form: MaterializationRequest | DiscardRequest) -> LinkedIntents:
     return deciders_of(together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset))
 
 
 def _twin_starts(
-    core: CoalitionCore, intent: bytes, first: CoalitionCore, form: ActuationForm | DiscardForm
+    core: CoalitionCore, intent: bytes, first: CoalitionCore, form: MaterializationRequest | DiscardRequest
 ) -> list[VerifiedRecord[Start]]:
     """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
     first_start = first.holdings.get(id_in_form(form.start, "start"), Start)
     if first_start is None:
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "This intent has no start record with that ID. The node creates a start record when a step"
             " begins work on an output.",
@@ -194,15 +209,15 @@ def _start_of(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
 
 
 def _record_in_coalition(
-    core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool
-) -> list[ActuationAnswer]:
+    core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool
+) -> list[MaterializationResponse]:
     """Record versions until one is refused or their sidecars exceed `SIDECARS_CHARS`. Raises only for the first.
 
     A version with another asset or permit also ends the list. A new version needs its start, a free slot, and content
     within a permit that is unused for the partition. The permit may have expired, but no record may speak against it.
     """
     candidates = _recordable(core, forms, repeats=repeats)
-    answers: list[ActuationAnswer] = []
+    answers: list[MaterializationResponse] = []
     size = longest = 0
     with core.store.batch(durable=True):
         while len(answers) < len(candidates) and size <= SIDECARS_CHARS:
@@ -211,7 +226,7 @@ def _record_in_coalition(
             batch = candidates[len(answers) :][:room]
             try:
                 promoted = _promote(core, batch)
-            except Refused:
+            except RequestRefusedError:
                 if answers:
                     break
                 raise
@@ -224,39 +239,41 @@ def _record_in_coalition(
     return answers
 
 
-def _count_recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool) -> int:
+def _count_recordable(core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool) -> int:
     """Count the versions before the first that would be refused, and store nothing. Raises if there are none."""
     candidates = _recordable(core, forms, repeats=repeats)
     for count, candidate in enumerate(candidates):
         try:
             _sign_actuation(core, candidate, "promoted")
-        except Refused:
+        except RequestRefusedError:
             if count:
                 return count
             raise
     return len(candidates)
 
 
-def record_twins(core: CoalitionCore, forms: Sequence[ActuationForm]) -> None:
+def record_twins(core: CoalitionCore, forms: Sequence[MaterializationRequest]) -> None:
     """Record versions that another coalition has recorded. They exist, whatever has happened since their check.
 
     Raises:
         Refused: `start_unknown`, or the content is not permitted.
     """
     with core.store.batch(durable=True):
-        _promote(core, [_Candidate(form, _work_of(core, form)) for form in forms])
+        _promote(core, [_PendingVersion(form, _work_of(core, form)) for form in forms])
 
 
 @dataclass(frozen=True, slots=True)
-class _Candidate:
+class _PendingVersion:
     """A version to record. `recorded` is its record from an earlier, equal request."""
 
-    form: ActuationForm
-    work: _Work
-    recorded: VerifiedRecord[Actuation] | None = None
+    form: MaterializationRequest
+    work: _StartedWork
+    recorded: VerifiedRecord[MaterializationRecord] | None = None
 
 
-def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Candidate]:
+def _recordable(
+    core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool
+) -> list[_PendingVersion]:
     """The versions of a request, up to the first that is refused or has another asset or permit. Nothing is stored.
 
     Dry runs and, from the third edition, extracts are refused. With `repeats`, an equal version on record under the
@@ -269,11 +286,11 @@ def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats:
     """
     asset, _, permit, intent = _work_of(core, forms[0])
     if way_in(intent.header.realm) == "dry_run":
-        raise Refused(
+        raise RequestRefusedError(
             "not_permitted", "A dry run cannot commit a version. Its output is verified and then discarded."
         )
     if source_of(asset) and core.holdings.edition >= Edition.THIRD:
-        raise Refused(
+        raise RequestRefusedError(
             "not_permitted", f"{asset} is a temporary query extract and cannot be recorded as a version."
         )
     needs_seal = any(output.group.asset == asset for output in sealed_outputs(core, intent.body, permit.body))
@@ -281,7 +298,7 @@ def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats:
     filled = promoted_partitions(under_permit, permit.id, asset)
     promoted = _own_actuations(core, under_permit, "promoted") if repeats else ()
     by_start = {(record.body.start, record.body.partition): record for record in promoted}
-    candidates: list[_Candidate] = []
+    candidates: list[_PendingVersion] = []
     # No record of others arrives during this call, so one clearance serves all versions.
     is_cleared = False
     for form in forms:
@@ -293,38 +310,42 @@ def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats:
             if recorded is None or not _is_same_version(form, recorded.body):
                 recorded = None
                 if form.partition in filled:
-                    raise Refused("permit_used", "This permit was already used to write this output.")
+                    raise RequestRefusedError(
+                        "permit_used", "This permit was already used to write this output."
+                    )
                 require_free_slot(core, intent, asset, form.partition)
                 if needs_seal and not form.seal:
-                    raise Refused(
+                    raise RequestRefusedError(
                         "store_not_sealing",
                         f"The policy requires {asset} to be sealed, but this version is unencrypted.",
                     )
                 if not is_cleared:
-                    clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
+                    clear(AccessRequest("finish", core, permits=[CoalitionPermit(core, intent, permit)]))
                     is_cleared = True
-        except Refused:
+        except RequestRefusedError:
             if candidates:
                 break
             raise
-        candidates.append(_Candidate(form, work, recorded))
+        candidates.append(_PendingVersion(form, work, recorded))
         filled.add(form.partition)
     return candidates
 
 
 def _own_actuations(
     core: CoalitionCore, records: Iterable[AnyRecord], outcome: str
-) -> list[VerifiedRecord[Actuation]]:
-    own = (version for version in only(Actuation, records) if version.member == core.identity.member)
+) -> list[VerifiedRecord[MaterializationRecord]]:
+    own = (
+        version for version in only(MaterializationRecord, records) if version.member == core.identity.member
+    )
     return [version for version in own if version.header.outcome == outcome]
 
 
-def _is_same_version(form: ActuationForm | DiscardForm, version: Actuation) -> bool:
+def _is_same_version(form: MaterializationRequest | DiscardRequest, version: MaterializationRecord) -> bool:
     content = version.content
     return (version.partition, content.digest.hex(), content.size) == (form.partition, form.digest, form.size)
 
 
-def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[ActuationAnswer]:
+def _promote(core: CoalitionCore, candidates: Sequence[_PendingVersion]) -> list[MaterializationResponse]:
     """Record versions, up to the first whose content is not permitted. Everything else was checked before.
 
     The node also notes what was withheld, but keeps no values of data that are sealed or made from sealed data.
@@ -340,7 +361,7 @@ def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[Actu
             continue
         try:
             record = _sign_actuation(core, candidate, "promoted")
-        except Refused:
+        except RequestRefusedError:
             if ids:
                 break
             raise
@@ -348,9 +369,9 @@ def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[Actu
         written.append(record)
     rejected = core.admit(written, own=True, durable=True, tell=False).rejected
     if rejected:
-        raise Refused("actuation_unwritable", misfit(rejected[0][1]), 422)
+        raise RequestRefusedError("actuation_unwritable", misfit(rejected[0][1]), 422)
     core.store.save_withheld(
-        Withheld(
+        WithheldRow(
             intent=candidate.work.intent.id,
             asset=candidate.work.asset,
             obligation=entry.obligation,
@@ -364,19 +385,19 @@ def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[Actu
         for entry in candidate.form.withheld
     )
     return [
-        ActuationAnswer(actuation=version_id.hex(), sidecar=sidecar_for(core, version_id, own=True))
+        MaterializationResponse(actuation=version_id.hex(), sidecar=sidecar_for(core, version_id, own=True))
         for version_id in ids
     ]
 
 
-def _has_sealed_data(core: CoalitionCore, candidate: _Candidate) -> bool:
+def _has_sealed_data(core: CoalitionCore, candidate: _PendingVersion) -> bool:
     asset, _, permit, intent = candidate.work
     classes = permitted_classes(intent.body, permit.body.claims)
     inputs = inputs_permitted(core, intent, (output for output in classes if output.group.asset == asset))
     return bool(candidate.form.seal) or any(is_sealed(coalition, version) for coalition, version in inputs)
 
 
-def discard(core: CoalitionCore, form: DiscardForm, *, repeats: bool = False) -> DiscardAnswer:
+def discard(core: CoalitionCore, form: DiscardRequest, *, repeats: bool = False) -> DiscardResponse:
     """Record in each deciding coalition what was staged under a start, and why it is not promoted. Nobody may read it.
 
     The permit must list the partition and have no promoted version of it, but need not be in force. If the output or
@@ -408,20 +429,20 @@ def discard(core: CoalitionCore, form: DiscardForm, *, repeats: bool = False) ->
     return answers[0]
 
 
-def discard_twin(core: CoalitionCore, form: DiscardForm, *, salted: bool) -> None:
+def discard_twin(core: CoalitionCore, form: DiscardRequest, *, salted: bool) -> None:
     """Record in one coalition a discard that another one has recorded. Raises: Refused: as `discard`."""
     _store_discard(core, *_discard_records(core, form, repeats=False, salted=salted))
 
 
-def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: SignedRecord) -> DiscardAnswer:
+def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: SignedRecord) -> DiscardResponse:
     admission = core.admit([staged, verification], own=True, durable=True)
     if admission.rejected:
-        raise Refused("actuation_unwritable", misfit(admission.rejected[0][1]), 422)
-    return DiscardAnswer(actuation=staged.id.hex(), verification=verification.id.hex())
+        raise RequestRefusedError("actuation_unwritable", misfit(admission.rejected[0][1]), 422)
+    return DiscardResponse(actuation=staged.id.hex(), verification=verification.id.hex())
 
 
 def _discard_records(
-    core: CoalitionCore, form: DiscardForm, *, repeats: bool, salted: bool
+    core: CoalitionCore, form: DiscardRequest, *, repeats: bool, salted: bool
 ) -> tuple[SignedRecord, SignedRecord]:
     """Sign a staged version and the verdict on it, and store neither. With `repeats`, an earlier pair is reused.
 
@@ -430,14 +451,14 @@ def _discard_records(
     """
     asset, started, permit, _ = work = _work_of(core, form)
     if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
-        raise Refused("permit_used", "This permit was already used to write this output.")
+        raise RequestRefusedError("permit_used", "This permit was already used to write this output.")
     if repeats:
         for version in _own_actuations(core, core.holdings.under(permit.id), "staged"):
             if version.body.start != started.id or not _is_same_version(form, version.body):
                 continue
             if verdicts := verdicts_on(core, version):
                 return version.record, verdicts[0].record
-    content = ActuationForm(
+    content = MaterializationRequest(
         form.intent,
         form.start,
         form.asset,
@@ -448,21 +469,21 @@ def _discard_records(
         form.rows,
         salted=salted,
     )
-    staged = _sign_actuation(core, _Candidate(content, work), "staged")
+    staged = _sign_actuation(core, _PendingVersion(content, work), "staged")
     checks = tuple(cause_of(term) for term in form.causes[:CHECKS_MAX])
     try:
         return staged, verification_of(core, staged, checks, "passed" if form.passed else "failed")
     except (LocalProtocolError, DecodeError) as exc:
-        raise Refused("actuation_unwritable", misfit(exc), 422) from exc
+        raise RequestRefusedError("actuation_unwritable", misfit(exc), 422) from exc
 
 
-def _work_of(core: CoalitionCore, form: ActuationForm | DiscardForm) -> _Work:
+def _work_of(core: CoalitionCore, form: MaterializationRequest | DiscardRequest) -> _StartedWork:
     """Look up a form's start. Refuse with `start_unknown` unless it is for the form's intent, asset and partition."""
     intent_id = id_in_form(form.intent, "intent")
     asset = asset_id(core, form.asset)
     started = core.holdings.get(id_in_form(form.start, "start"), Start)
     if started is None or started.body.intent != intent_id:
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "This intent has no start record with that ID. The node creates a start record when a step"
             " begins work on an output.",
@@ -471,23 +492,23 @@ def _work_of(core: CoalitionCore, form: ActuationForm | DiscardForm) -> _Work:
     permit = core.holdings.get(started.body.permit, Permit)
     intent = core.holdings.get(intent_id, Intent)
     if permit is None or intent is None or started.body.asset != asset:
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "The start record is for a different asset. A step can record only the output that it told the"
             " node it was starting.",
             409,
         )
     if not started.body.covers(form.partition):
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "The start record is for a different partition. A step can record only the partitions that it"
             " told the node it was starting.",
             409,
         )
-    return _Work(asset, started, permit, intent)
+    return _StartedWork(asset, started, permit, intent)
 
 
-def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) -> SignedRecord:
+def _sign_actuation(core: CoalitionCore, candidate: _PendingVersion, outcome: str) -> SignedRecord:
     """Sign the record of a version, without storing it. Only promoted content has to be within the permit.
 
     Raises:
@@ -498,9 +519,11 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
     form, (asset, started, permit, intent) = candidate.form, candidate.work
     permitted = next(permitted_items(intent.body, permit.body, asset, form.partition), None)
     if permitted is None:
-        raise Refused("not_permitted", f"The permit does not cover {asset} {form.partition}".rstrip() + ".")
+        raise RequestRefusedError(
+            "not_permitted", f"The permit does not cover {asset} {form.partition}".rstrip() + "."
+        )
     slot, claim = permitted.item, permitted.claim
-    body = Actuation(
+    body = MaterializationRecord(
         salt=NO_SALT,
         intent=intent.id,
         permit=permit.id,
@@ -541,7 +564,7 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
             f"The record exceeds the coalition's limits: `{exceeded.what}` is {exceeded.count}, but the"
             f" maximum is {exceeded.most}."
         )
-        raise Refused("actuation_unwritable", message, 422)
+        raise RequestRefusedError("actuation_unwritable", message, 422)
     try:
         return core.identity.author.write(
             "actuation",
@@ -553,16 +576,19 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
             governance=state_after(claim),
         )
     except (LocalProtocolError, DecodeError) as exc:
-        raise Refused("actuation_unwritable", misfit(exc, body), 422) from exc
+        raise RequestRefusedError("actuation_unwritable", misfit(exc, body), 422) from exc
 
 
 def _with_withheld_columns(
-    core: CoalitionCore, body: Actuation, permitted: PermittedItem, withheld: Sequence[str] | None
-) -> Actuation:
+    core: CoalitionCore,
+    body: MaterializationRecord,
+    permitted: PermittedPartition,
+    withheld: Sequence[str] | None,
+) -> MaterializationRecord:
     """A record that also says which columns the step's table had, if a restricted step has reported that."""
     if withheld is None or core.holdings.edition < Edition.SIXTH:
         return body
-    if not withheld and permitted.claim.mode is Mode.EXECUTE:
+    if not withheld and permitted.claim.mode is OutcomeKind.EXECUTE:
         return body
     returned = len(body.content.columns) + len(withheld)
     if not body.content.columns or returned > COLUMNS_MAX:
@@ -572,13 +598,13 @@ def _with_withheld_columns(
 
 
 def _require_classes_kept(
-    core: CoalitionCore, body: Actuation, permitted: PermittedItem, older: Sequence[str]
+    core: CoalitionCore, body: MaterializationRecord, permitted: PermittedPartition, older: Sequence[str]
 ) -> None:
     """Refuse a version if a column that keeps rows of earlier runs (`older`) loses a class of the previous version.
 
     Those rows would escape the class's rules. Columns that the policy lists are exempt: the policy sets their classes.
     """
-    before = core.holdings.get(body.previous if older else None, Actuation)
+    before = core.holdings.get(body.previous if older else None, MaterializationRecord)
     governance = core.holdings.governance()
     if before is None or before.header.governance is None or governance is None:
         return
@@ -597,20 +623,22 @@ def _require_classes_kept(
                 "Delete the older rows, or declare the column with that class in the asset definition or"
                 " the policy."
             )
-            raise Refused("older_rows_classed", text, hint=hint)
+            raise RequestRefusedError("older_rows_classed", text, hint=hint)
 
 
-def _parent_versions(core: CoalitionCore, permit: bytes, child: PermittedItem) -> Iterator[bytes]:
+def _parent_versions(core: CoalitionCore, permit: bytes, child: PermittedPartition) -> Iterator[bytes]:
     parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
     if not parents:
         return
-    for version in only(Actuation, core.holdings.under(permit)):
+    for version in only(MaterializationRecord, core.holdings.under(permit)):
         partition_fits = not partition or version.body.partition in ("", partition)
         if version.body.asset in parents and partition_fits and version.header.outcome == "promoted":
             yield version.id
 
 
-def _bound_by(core: CoalitionCore, form: ActuationForm) -> Literal["nothing", "table", "value"] | None:
+def _bound_by(
+    core: CoalitionCore, form: MaterializationRequest
+) -> Literal["nothing", "table", "value"] | None:
     """The value for the record. Under the first edition the field does not exist, and the media type says the same."""
     if core.holdings.edition is Edition.FIRST and form.bound_by != "nothing":
         return None

@@ -10,8 +10,8 @@ from comity.attestation.evaluation.adverse import says_out_of_date
 from comity.attestation.state_machines.deletions import EXCHANGE, deletion, deletions
 from comity.attestation.state_machines.invalidation import out_of_date
 from comity.attestation.state_machines.releases import recipients
-from comity.node.client.governance_schemas import DeletionAnswer, DeletionForm, OldVersion
-from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.governance_schemas import DeletionRequest, DeletionResponse, OutOfDateVersion
+from comity.node.client.problems import RequestRefusedError, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import governs
 from comity.node.derived_state.versions import held_version, was_in_audit_mode, with_twins
@@ -29,12 +29,12 @@ _WITHOUT_COPIES: Final = WeakKeyDictionary[CoalitionCore, set[bytes]]()
 """Versions of partners, and own ones that are out of date and were never copied. Sensors ask twice a minute."""
 
 
-def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[OldVersion] | None]:
+def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[OutOfDateVersion] | None]:
     """A page of the own versions that are out of date, by id. Yields None so that other work gets its turn.
 
     For the exchange, these are only the versions that may have a copy whose deletion is not on record.
     """
-    page: list[OldVersion] = []
+    page: list[OutOfDateVersion] = []
     coalition_of = {
         version_id: coalition
         for coalition in core.coalitions
@@ -74,7 +74,7 @@ def marked_and_missing(core: CoalitionCore, present: set[bytes]) -> tuple[bytes,
     return tuple(sorted(marked - present))
 
 
-def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersion | None:
+def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OutOfDateVersion | None:
     """Describe an own version that is out of date, for a store that may have to delete it; None for any other.
 
     For the exchange it is also None if the node knows that it made no copy, or if the copy's deletion is on record.
@@ -98,7 +98,7 @@ def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersio
     is_governed = any(governs(coalition, body.asset) for coalition in core.coalitions.present())
     may_be_replaced = place != EXCHANGE and (not is_governed or was_in_audit_mode(core, version))
     digest = body.content.digest.hex()
-    return OldVersion(
+    return OutOfDateVersion(
         body.asset,
         body.partition,
         body.generation,
@@ -111,7 +111,7 @@ def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersio
     )
 
 
-def record_deletion(core: CoalitionCore, form: DeletionForm) -> DeletionAnswer:
+def record_deletion(core: CoalitionCore, form: DeletionRequest) -> DeletionResponse:
     """Sign a deletion in each coalition of a version: once for a place, or up to `DELETIONS_MAX` times if files went.
 
     Raises:
@@ -121,7 +121,7 @@ def record_deletion(core: CoalitionCore, form: DeletionForm) -> DeletionAnswer:
     core = core.coalitions.holder(version_id, core)
     version = held_version(core, version_id)
     if version.member != core.identity.member or not out_of_date(core.holdings, version_id, now):
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             "Cannot record the deletion. The request field `actuation` must be an out-of-date version"
             " written by your organization.",
@@ -135,4 +135,4 @@ def record_deletion(core: CoalitionCore, form: DeletionForm) -> DeletionAnswer:
             record = deletion(coalition.identity.author, twin.id, form.place, form.files, now)
             coalition.publish([record])
             signed.append(record.id.hex())
-    return DeletionAnswer(signed)
+    return DeletionResponse(signed)

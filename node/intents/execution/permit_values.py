@@ -9,21 +9,21 @@ from dataclasses import replace
 from functools import cache
 from typing import Final, Literal
 
-from comity.node.access_checks.authorization import Cleared, clear
-from comity.node.access_checks.request import Request, permits_of
-from comity.node.client.permit_values import ListedValues, PermitValues, key_id
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import StepAnswer
+from comity.node.access_checks.authorization import AccessGrant, clear
+from comity.node.access_checks.request import AccessRequest, permits_of
+from comity.node.client.permit_values import FilterListValues, PermitValues, key_id
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.derived_state.assets import governance_in
 from comity.node.derived_state.step_responses import PERMITTED
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.filter_lists import list_read, require_periods_known
-from comity.node.intents.execution.masked_inputs import StepValues, realm_of_keys
+from comity.node.intents.execution.masked_inputs import InputMaskingAnalyzer, realm_of_keys
 from comity.node.messages.escaping import word
 from comity.node.node_dir import data_keys, subject_indexes
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.decision_inputs.value_obligations import (
@@ -40,7 +40,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
-def values_of(core: CoalitionCore, home: Home, intent: bytes) -> PermitValues:
+def values_of(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> PermitValues:
     """The pseudonym keys and lists that a step needs to apply its permit, and the replacements in its inputs.
 
     Keys and lists need permits in force, but open work may outlast its permit until the intent expires. A missing key
@@ -53,7 +53,7 @@ def values_of(core: CoalitionCore, home: Home, intent: bytes) -> PermitValues:
     core = core.coalitions.holder(intent, core)
     answer, intent_record = decisions.answer(core, intent), core.holdings.get(intent, Intent)
     if answer.outcome not in PERMITTED or intent_record is None:
-        raise Refused("not_permitted", "The intent has no permit.")
+        raise RequestRefusedError("not_permitted", "The intent has no permit.")
     terms = [term for output in answer.outputs for term in output.obligations]
     kinds = {str(term.parameters.get("key", OWN)) for term in terms if term.code == PSEUDONYM}
     lists = {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
@@ -61,17 +61,19 @@ def values_of(core: CoalitionCore, home: Home, intent: bytes) -> PermitValues:
         for coalition, _ in together(core, intent):
             require_periods_known(coalition)
     # An answer without keys and lists only says what was replaced in the inputs.
-    cleared = clear(Request("values", core, permits=permits_of(core, intent))) if kinds or lists else None
+    cleared = (
+        clear(AccessRequest("values", core, permits=permits_of(core, intent))) if kinds or lists else None
+    )
     if OWN in kinds:
         data_keys.make_secret(home)
 
     @cache
     def key_of(kind: str) -> str:
-        with contextlib.suppress(Refused, ConfigError):
+        with contextlib.suppress(RequestRefusedError, ConfigError):
             return key_id(_pseudonym_key(core, home, intent_record, kind)).hex()
         return ""
 
-    step = StepValues(core, intent_record, answer, key_of)
+    step = InputMaskingAnalyzer(core, intent_record, answer, key_of)
     values = PermitValues({}, {}, *step.earlier())
     if cleared is None:
         return values
@@ -85,13 +87,13 @@ def values_of(core: CoalitionCore, home: Home, intent: bytes) -> PermitValues:
 
 
 def _cleared_key(
-    cleared: Cleared[Literal["values"]], home: Home, intent: VerifiedRecord[Intent], kind: str
+    cleared: AccessGrant[Literal["values"]], home: NodeDirectory, intent: VerifiedRecord[Intent], kind: str
 ) -> bytes:
     """A key that leaves the node, which needs clearance. The id of a key does not."""
     return _pseudonym_key(cleared.request.core, home, intent, kind)
 
 
-def _has_pseudonyms_already(values: PermitValues, answer: StepAnswer, kind: str) -> bool:
+def _has_pseudonyms_already(values: PermitValues, answer: StepResponse, kind: str) -> bool:
     """Whether only extracts ask for a kind of key, and their tables have such pseudonyms already."""
     for output in answer.outputs:
         kinds = (term.parameters.get("key", OWN) for term in output.obligations if term.code == PSEUDONYM)
@@ -106,7 +108,9 @@ def _has_pseudonyms_already(values: PermitValues, answer: StepAnswer, kind: str)
     return True
 
 
-def _pseudonym_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent], kind: str) -> bytes:
+def _pseudonym_key(
+    core: CoalitionCore, home: NodeDirectory, intent: VerifiedRecord[Intent], kind: str
+) -> bytes:
     if kind == SHARED:
         key = _shared_key(core, home, intent)
     else:
@@ -114,7 +118,7 @@ def _pseudonym_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Inten
     return data_keys.in_realm(key, realm_of_keys(core, intent))
 
 
-def _shared_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent]) -> bytes:
+def _shared_key(core: CoalitionCore, home: NodeDirectory, intent: VerifiedRecord[Intent]) -> bytes:
     """The shared key for a step's purpose. Refuses with `key_not_shared` unless all its sources have the same key.
 
     The key comes from the step's coalitions with partners whose rules ask for a shared key. If there are none, it comes
@@ -139,7 +143,7 @@ def _shared_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent])
             f" then run `comity key import FILE{option}`."
         )
         message = f"This node has no shared key for the purpose {purpose} in the coalition {keyless.name}."
-        raise Refused("key_not_shared", message, 409, hint)
+        raise RequestRefusedError("key_not_shared", message, 409, hint)
     first, *others = set(filter(None, keys.values()))
     if others:
         names = " and ".join(coalition.name for coalition in keys)
@@ -147,7 +151,7 @@ def _shared_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent])
             f"This step is governed by the coalitions {names}, which have different shared keys for"
             f" {purpose}."
         )
-        raise Refused(
+        raise RequestRefusedError(
             "key_not_shared", message, 409, "Materialize each coalition's tables in a separate step."
         )
     return first
@@ -165,14 +169,14 @@ def _with_predecessors(core: CoalitionCore) -> Iterator[bytes]:
 
 
 def _listed_values(
-    cleared: Cleared[Literal["values"]],
-    home: Home,
-    step: StepValues,
+    cleared: AccessGrant[Literal["values"]],
+    home: NodeDirectory,
+    step: InputMaskingAnalyzer,
     intent: bytes,
     name: str,
     *,
     in_any_spelling: bool,
-) -> ListedValues:
+) -> FilterListValues:
     """The hashed people in a list. Refuses (`list_unusable`) unless the step reads a version with a readable index."""
     list_version = list_read(cleared.request.core, intent, name)
     if list_version is None:
@@ -180,7 +184,7 @@ def _listed_values(
             "A list must be an unpartitioned, governed asset that your organization materializes in a"
             " separate step."
         )
-        raise Refused(
+        raise RequestRefusedError(
             "list_unusable",
             f"The step does not read any version of the list {name}, which its permit requires for filtering"
             " rows.",
@@ -193,7 +197,7 @@ def _listed_values(
     )
     coalition, version = list_version
     if (index := version.body.subjects) is None:
-        raise Refused(
+        raise RequestRefusedError(
             "list_unusable",
             f"The list {name} has no data subject index. Comity needs this index of the list's person IDs to"
             " filter rows.",
@@ -203,7 +207,7 @@ def _listed_values(
     try:
         listed = subject_indexes.listed(home, index, in_any_spelling=in_any_spelling)
     except ConfigError as exc:
-        raise Refused(
+        raise RequestRefusedError(
             "list_unusable", f"The list {name} cannot be used and must be materialized again: {exc}", 409
         ) from exc
     return replace(listed, pseudonyms=step.of_list(coalition, version)) if listed.has_pseudonyms else listed

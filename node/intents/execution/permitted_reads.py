@@ -8,17 +8,17 @@ from typing import Final, Literal, TypeVar
 from comity.attestation.evaluation.claims import permitted_classes
 from comity.attestation.state_machines.supporting_records import authorities
 from comity.attestation.state_machines.vote_request_records import records_within
-from comity.node.access_checks.authorization import Cleared, NotCleared, clear
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
 from comity.node.access_checks.copy_status import reason_of
-from comity.node.access_checks.request import HeldPermit, Remedy, Request, Use
-from comity.node.client.problems import Refused
+from comity.node.access_checks.request import AccessKind, AccessRequest, CoalitionPermit, Remedy
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.share_schemas import NOT_SHARED
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.sealing import inputs_permitted
 from comity.node.intents.execution.reported_refusals import note_held_back
-from comity.protocol.bodies.execution import Ask, Intent, Permit
+from comity.protocol.bodies.execution import Intent, Permit, VoteRequest
 from comity.protocol.limits import KEYS_MAX
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -26,14 +26,14 @@ _REQUEST_BYTES: Final = 64 * KEYS_MAX
 """Room in a frame for the ids of the versions, and the signatures."""
 _LAPSES: Final = ("permit_expired", "voted_twice")
 """The causes after which the same request may get a new permit."""
-U = TypeVar("U", bound=Use)
+U = TypeVar("U", bound=AccessKind)
 
 
-def _code_for(use: Use) -> str:
+def _code_for(use: AccessKind) -> str:
     return "fetch_refused" if use == "fetch" else "key_refused"
 
 
-def clear_for_reader(request: Request[U]) -> Cleared[U]:
+def clear_for_reader(request: AccessRequest[U]) -> AccessGrant[U]:
     """Clear keys or files. A partner learns no reason from a coalition that it is not in, and none about this node.
 
     The first unmet condition sets the refusal. A lapsed permit or a lost quorum is `permit_expired`. Other faults of
@@ -42,11 +42,11 @@ def clear_for_reader(request: Request[U]) -> Cleared[U]:
     """
     try:
         return clear(request)
-    except NotCleared as refusal:
+    except AccessDeniedError as refusal:
         first = refusal.unmet[0]
         if first.remedy is Remedy.NEW_DECISION:
             codes = {**dict.fromkeys(_LAPSES, "permit_expired"), "key_refused": _code_for(request.use)}
-            raise Refused(codes.get(refusal.code, refusal.code), refusal.message) from None
+            raise RequestRefusedError(codes.get(refusal.code, refusal.code), refusal.message) from None
         if refusal.code == NOT_SHARED:
             raise
         if not request.receiver and first.remedy is Remedy.OPERATOR:
@@ -59,27 +59,27 @@ def clear_for_reader(request: Request[U]) -> Cleared[U]:
                 note_held_back(core, version, request.receiver)
         asset = first.asset or request.versions[0][1].body.asset
         what = "cannot be fetched" if request.use == "fetch" else "cannot be decrypted"
-        raise Refused(_code_for(request.use), f"{asset} {what}: {reason}") from None
+        raise RequestRefusedError(_code_for(request.use), f"{asset} {what}: {reason}") from None
 
 
-def clear_or_renew(request: Request[Literal["own_key"]]) -> Cleared[Literal["own_key"]]:
+def clear_or_renew(request: AccessRequest[Literal["own_key"]]) -> AccessGrant[Literal["own_key"]]:
     """Clear the permits of an own step. If one has lapsed, the members are asked again."""
     try:
         return clear(request)
-    except NotCleared as refusal:
+    except AccessDeniedError as refusal:
         lapsed = [unmet for unmet in refusal.unmet if unmet.cause.code in _LAPSES]
         if not lapsed:
             raise
         for coalition, intent, _ in request.permits:
             if any(unmet.core is coalition for unmet in lapsed):
                 coalition.ask_again(intent.id)
-        raise Refused("permit_expired", lapsed[0].cause.message) from None
+        raise RequestRefusedError("permit_expired", lapsed[0].cause.message) from None
 
 
 def decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> tuple[bytes, ...]:
     """A permit and the records on which it rests, for a writer that may not have voted."""
     body, holdings = permit.body, core.holdings
-    relied = (record_id for ask in holdings.get_all([body.ask], Ask) for record_id in ask.body.relied)
+    relied = (record_id for ask in holdings.get_all([body.ask], VoteRequest) for record_id in ask.body.relied)
     ids = (permit.id, body.intent, body.ask, *body.votes, *relied)
     decision = [record for record in map(holdings.get, ids) if record]
     signers = (record.authority for record in decision if record.authority)
@@ -89,16 +89,18 @@ def decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> tup
     return tuple(record.encoded() for record in records)
 
 
-def partners_permit(core: CoalitionCore, permit_id: bytes, use: Use) -> HeldPermit:
+def partners_permit(core: CoalitionCore, permit_id: bytes, use: AccessKind) -> CoalitionPermit:
     """The permit that a partner's request names. Raises `Refused` if this node does not hold it with its intent."""
     permit = core.holdings.get(permit_id, Permit)
     intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
     if permit is None or intent is None:
-        raise Refused(_code_for(use), "The request has no valid permit.")
-    return HeldPermit(core, intent, permit)
+        raise RequestRefusedError(_code_for(use), "The request has no valid permit.")
+    return CoalitionPermit(core, intent, permit)
 
 
-def own_inputs(held: HeldPermit, version_ids: Iterable[bytes], use: Use) -> Sequence[VersionRecord]:
+def own_inputs(
+    held: CoalitionPermit, version_ids: Iterable[bytes], use: AccessKind
+) -> Sequence[VersionRecord]:
     """The own versions with some ids, in their order. Raises `Refused` unless permitted outputs read all of them."""
     core, intent, permit = held
     ids = list(dict.fromkeys(version_ids))
@@ -107,7 +109,7 @@ def own_inputs(held: HeldPermit, version_ids: Iterable[bytes], use: Use) -> Sequ
     requested = (inputs[version_id] for version_id in ids if version_id in inputs)
     versions = [version for version in requested if version.member == core.identity.member]
     if len(versions) < len(ids):
-        raise Refused(
+        raise RequestRefusedError(
             _code_for(use), "The permit does not list the requested version from this writer as an input."
         )
     return versions

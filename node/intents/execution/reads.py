@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import Literal
 
 from comity.attestation.state_machines.invalidation import taken_back
-from comity.node.access_checks.authorization import Cleared, NotCleared, clear, unmet_by
-from comity.node.access_checks.request import Request
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear, unmet_by
+from comity.node.access_checks.request import AccessRequest
 from comity.node.client.problems import id_in_form
-from comity.node.client.step_schemas import ReadAnswer, ReadForm, TermForm
+from comity.node.client.step_schemas import CodedReason, ReadRequest, ReadResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
 from comity.node.core.crossings import crossed_by, together
@@ -21,13 +21,13 @@ from comity.node.derived_state.shares import file_type_of
 from comity.node.derived_state.versions import run_behind
 from comity.node.intents.execution.sidecars import admit_sidecar, sidecar_for
 from comity.node.messages.escaping import named
-from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.toml_values import date_of
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
+def read(core: CoalitionCore, form: ReadRequest) -> ReadResponse:
     """Whether the bytes of an input may be deserialised. Each coalition with a record of the version has to admit them.
 
     The node keeps the sidecar's valid records. A step reads the version of its decision; other readers get the newest.
@@ -46,18 +46,22 @@ def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
     wanted = _version_to_read(core, form, asset, sidecar_version)
     if not wanted:
         return _not_admitted("lineage_missing", asset=asset)
-    records = {coalition: coalition.holdings.get(wanted[coalition], Actuation) for coalition in wanted}
+    records = {
+        coalition: coalition.holdings.get(wanted[coalition], MaterializationRecord) for coalition in wanted
+    }
     versions = [(coalition, version) for coalition, version in records.items() if version is not None]
     if len(versions) < len(wanted):
         return _not_admitted("lineage_missing", asset=asset)
     # The bridge gets the id that partners know.
     versions.sort(key=lambda version: version[0].is_alone)
     try:
-        cleared = clear(Request("check" if form.to_check and not form.intent else "read", core, versions))
-    except NotCleared as exc:
+        cleared = clear(
+            AccessRequest("check" if form.to_check and not form.intent else "read", core, versions)
+        )
+    except AccessDeniedError as exc:
         if exc.code == OUT:
             raise
-        return ReadAnswer(admitted=False, actuation=versions[0][1].id.hex(), causes=[exc.unmet[0].cause])
+        return ReadResponse(admitted=False, actuation=versions[0][1].id.hex(), causes=[exc.unmet[0].cause])
     answers = list(_verify_bytes(cleared, form, digest, sidecar_version))
     changed = sorted(set(_changed_sources(core, form, versions))) if form.views else []
     if refusal := next((answer for answer in answers if not answer.admitted), None):
@@ -71,13 +75,15 @@ def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
 
 
 def _changed_sources(
-    core: CoalitionCore, form: ReadForm, versions: Sequence[tuple[CoalitionCore, VerifiedRecord[Actuation]]]
+    core: CoalitionCore,
+    form: ReadRequest,
+    versions: Sequence[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
 ) -> Iterator[str]:
     """The inputs of a view's version, and of the views among these, that have another version now."""
     views, pending, seen = {asset_id(core, name) for name in form.views}, list(versions), set[bytes]()
     while pending:
         coalition, view = pending.pop()
-        for source in coalition.holdings.get_all(set(view.body.inputs) - seen, Actuation):
+        for source in coalition.holdings.get_all(set(view.body.inputs) - seen, MaterializationRecord):
             seen.add(source.id)
             asset, partition = source.body.asset, source.body.partition
             if source.id not in newest_heads(core.coalitions, asset, partition, view.header.realm).values():
@@ -87,7 +93,7 @@ def _changed_sources(
 
 
 def _version_to_read(
-    core: CoalitionCore, form: ReadForm, asset: str, sidecar_version: bytes | None
+    core: CoalitionCore, form: ReadRequest, asset: str, sidecar_version: bytes | None
 ) -> dict[CoalitionCore, bytes]:
     """The version that has to be read, by its id in each coalition that has a record of it.
 
@@ -130,19 +136,22 @@ def _decided_on(
 
 
 def _verify_bytes(
-    cleared: Cleared[Literal["read", "check"]], form: ReadForm, digest: bytes, sidecar_version: bytes | None
-) -> Iterator[ReadAnswer]:
+    cleared: AccessGrant[Literal["read", "check"]],
+    form: ReadRequest,
+    digest: bytes,
+    sidecar_version: bytes | None,
+) -> Iterator[ReadResponse]:
     for coalition, version in cleared.request.versions:
         yield _compare_with_record(coalition, form, digest, version, sidecar_version)
 
 
 def _compare_with_record(
     core: CoalitionCore,
-    form: ReadForm,
+    form: ReadRequest,
     digest: bytes,
-    version: VerifiedRecord[Actuation],
+    version: VerifiedRecord[MaterializationRecord],
     sidecar_version: bytes | None,
-) -> ReadAnswer:
+) -> ReadResponse:
     """Admit bytes with the recorded asset and partition and, if a digest binds the version, its digest and size.
 
     A step that is too old to know salts is refused a version with a salted digest.
@@ -158,7 +167,9 @@ def _compare_with_record(
             f"{asset} has a salted digest, which this step cannot verify. Upgrade Comity in the step's"
             " environment"
         )
-        return ReadAnswer(False, wanted.hex(), [TermForm("salt_needed", {"asset": asset}, message=message)])
+        return ReadResponse(
+            False, wanted.hex(), [CodedReason("salt_needed", {"asset": asset}, message=message)]
+        )
     if form.fetched:
         file = version.body.shared or content
         is_changed = not file_type_of(version.body) or (file.digest, file.size) != (digest, form.size)
@@ -170,7 +181,7 @@ def _compare_with_record(
         return replace(changed, media_type=content.media_type, pseudonym_keys=keys)
     has_counted_rows = content.bound_by != "nothing" and (bool(content.columns) or not form.fetched)
     needs_sidecar = version.member == core.identity.member and not form.sidecar
-    return ReadAnswer(
+    return ReadResponse(
         admitted=True,
         actuation=wanted.hex(),
         rows=content.rows if has_counted_rows else None,
@@ -180,8 +191,11 @@ def _compare_with_record(
 
 
 def _explain_mismatch(
-    core: CoalitionCore, form: ReadForm, wanted: VerifiedRecord[Actuation], sidecar_version: bytes | None
-) -> ReadAnswer:
+    core: CoalitionCore,
+    form: ReadRequest,
+    wanted: VerifiedRecord[MaterializationRecord],
+    sidecar_version: bytes | None,
+) -> ReadResponse:
     """Refuse bytes that do not match the wanted version, and say why.
 
     The cause is `lineage_of_another` if they match the version of their sidecar, and that version may be read or is an
@@ -199,9 +213,9 @@ def _explain_mismatch(
     )
     if body.content.salted:
         message += ". Its digest is salted, so the sidecar file is also required to verify it"
-    cause = TermForm("content_changed", parameters, message=message)
-    changed = ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause])
-    actual = core.holdings.get(sidecar_version, Actuation)
+    cause = CodedReason("content_changed", parameters, message=message)
+    changed = ReadResponse(admitted=False, actuation=wanted.id.hex(), causes=[cause])
+    actual = core.holdings.get(sidecar_version, MaterializationRecord)
     if actual is None:
         return changed
     other = actual.body
@@ -210,7 +224,7 @@ def _explain_mismatch(
         return changed
     same_slot = (other.asset, other.partition) == (body.asset, body.partition)
     rolled_back = same_slot and _is_rolled_back(core, actual)
-    if not rolled_back and any(unmet_by(Request("read", core, [(core, actual)]))):
+    if not rolled_back and any(unmet_by(AccessRequest("read", core, [(core, actual)]))):
         return changed
     if not same_slot:
         return _of_another_slot(other, body.asset, body.partition)
@@ -222,24 +236,24 @@ def _explain_mismatch(
         else f"the stored data for {words} is {actual_words}, but the step expected {wanted_words}{where}"
     )
     parameters["found"] = other.generation
-    cause = TermForm("lineage_of_another", parameters, message=message)
+    cause = CodedReason("lineage_of_another", parameters, message=message)
     # If two processes of this organization put versions in place, the late one may have won. Only the newest
     # version is put back, not an older one that a decision rested on.
     heads = standing_heads(core, body.asset, body.partition, wanted.header.realm)
     may_put_back = actual.member == core.identity.member and wanted.id in {head.actuation for head in heads}
     put_back = body.content.digest.hex() if may_put_back else ""
-    return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause], put_back=put_back)
+    return ReadResponse(admitted=False, actuation=wanted.id.hex(), causes=[cause], put_back=put_back)
 
 
-def _is_rolled_back(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> bool:
+def _is_rolled_back(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
     return version.member == core.identity.member and "rolled_back" in taken_back(core.holdings, version)
 
 
-def _not_admitted(code: str, **parameters: str) -> ReadAnswer:
-    return ReadAnswer(admitted=False, causes=[TermForm(code, dict(parameters))])
+def _not_admitted(code: str, **parameters: str) -> ReadResponse:
+    return ReadResponse(admitted=False, causes=[CodedReason(code, dict(parameters))])
 
 
-def realm_of_read(core: CoalitionCore, form: ReadForm) -> str:
+def realm_of_read(core: CoalitionCore, form: ReadRequest) -> str:
     """The realm of a read that names no intent."""
     return form.realm or usual_realm(core)
 
@@ -250,13 +264,13 @@ def _input_version(core: CoalitionCore, intent: Intent, asset: str, partition: s
     # Mostly it is the newest. A search would load the records of all partitions, for each partition.
     heads = core.store.heads(asset, partition, coalition=core.coalition)
     for actuation_id in [head.actuation for head in heads if head.actuation in inputs] or sorted(inputs):
-        record = core.holdings.get(actuation_id, Actuation)
+        record = core.holdings.get(actuation_id, MaterializationRecord)
         if record is not None and (record.body.asset, record.body.partition) == (asset, partition):
             return actuation_id
     return None
 
 
-def _version_words(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> str:
+def _version_words(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
     """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
     run = run_behind(core, version.body)
     step = f", step {named(run.step)}" if run.step else ""
@@ -265,7 +279,9 @@ def _version_words(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> s
 
 
 def _whereabouts(
-    core: CoalitionCore, actual: VerifiedRecord[Actuation], wanted: VerifiedRecord[Actuation]
+    core: CoalitionCore,
+    actual: VerifiedRecord[MaterializationRecord],
+    wanted: VerifiedRecord[MaterializationRecord],
 ) -> str:
     if wanted.member != core.identity.member:
         return ""
@@ -276,13 +292,15 @@ def _whereabouts(
     return ", which is stored wherever that run writes its output"
 
 
-def _of_another_slot(version: Actuation, asset: str, partition: str) -> ReadAnswer:
+def _of_another_slot(version: MaterializationRecord, asset: str, partition: str) -> ReadResponse:
     wanted, actual = _slot_words(asset, partition), _slot_words(version.asset, version.partition)
     parameters: dict[str, int | str] = {"asset": asset, "made": version.asset}
     if version.partition or partition:
         parameters |= {"partition": partition, "made_partition": version.partition}
     message = f"this data belongs to {actual}, not {wanted}"
-    return ReadAnswer(admitted=False, causes=[TermForm("lineage_of_another", parameters, message=message)])
+    return ReadResponse(
+        admitted=False, causes=[CodedReason("lineage_of_another", parameters, message=message)]
+    )
 
 
 def _slot_words(asset: str, partition: str) -> str:

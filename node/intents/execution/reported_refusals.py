@@ -11,14 +11,14 @@ from typing import Final
 
 from comity.attestation.evaluation.claims import causes_in, read_version
 from comity.node.client.problems import id_in_form
-from comity.node.client.step_schemas import InputRead, RefusalAnswer, RefusalForm
+from comity.node.client.step_schemas import InputRead, RefusalRequest, RefusalResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, named_here
 from comity.node.derived_state.step_responses import is_of_copy
 from comity.node.messages.coded_reasons import cause_form
 from comity.node.messages.reason_text import with_columns
-from comity.protocol.bodies.execution import Actuation
-from comity.protocol.bodies.outcome import Cause, Mode
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.bodies.outcome import Cause, OutcomeKind
 from comity.protocol.serialization.name_escaping import column_as_written
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -30,7 +30,7 @@ HELD_BACK_MAX: Final = 16_384
 """Partitions whose refused recipients are remembered: more than one step makes."""
 
 
-def note_everywhere(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
+def note_everywhere(core: CoalitionCore, form: RefusalRequest, since: int | None = None) -> RefusalResponse:
     """Keep a refusal for each coalition of the node, as `note` does.
 
     The refusal of a copy is kept only by the coalitions that have releases and versions of the asset, if there are
@@ -39,12 +39,12 @@ def note_everywhere(core: CoalitionCore, form: RefusalForm, since: int | None = 
     concerned = core.coalitions.present() if is_of_copy(form) else ()
     releasing = [coalition for coalition in concerned if _has_releases(coalition, form)]
     answers = [note(coalition, form, since) for coalition in releasing or core.coalitions]
-    return RefusalAnswer(
+    return RefusalResponse(
         answers[0].at, list(dict.fromkeys(words for answer in answers for words in answer.withheld))
     )
 
 
-def _has_releases(core: CoalitionCore, form: RefusalForm) -> bool:
+def _has_releases(core: CoalitionCore, form: RefusalRequest) -> bool:
     if not form.assets:
         return False
     if not any(bundle.policy.releases for bundle in core.policies):
@@ -52,7 +52,7 @@ def _has_releases(core: CoalitionCore, form: RefusalForm) -> bool:
     return bool(core.store.versions(core.coalition, asset_id(core, form.assets[0]), 0, 1))
 
 
-def note(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
+def note(core: CoalitionCore, form: RefusalRequest, since: int | None = None) -> RefusalResponse:
     """Keep a refusal in memory, truncated. The oldest is dropped if there are many.
 
     A form with `inputs` reports a failed step. It is kept only if something was withheld from an input, and the answer
@@ -65,7 +65,7 @@ def note(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> Re
         if withheld:
             message = f"{form.message[:WORDS_MAX].removesuffix('.')}. {'. '.join(withheld)}"
             note(core, replace(form, message=message, inputs=[]), since)
-        return RefusalAnswer(now, withheld)
+        return RefusalResponse(now, withheld)
     truncated = replace(
         form,
         run=form.run[:WORDS_MAX],
@@ -77,21 +77,21 @@ def note(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> Re
     if since is not None:
         for at, kept in core.refusals:
             if at >= since and kept == truncated:
-                return RefusalAnswer(at)
+                return RefusalResponse(at)
     core.refusals.append((now, truncated))
-    return RefusalAnswer(now)
+    return RefusalResponse(now)
 
 
 def _withheld_from(core: CoalitionCore, read: InputRead) -> str:
     """Name the columns and rows that a version lacks, with the rules that withheld them. Empty if it lacks nothing."""
-    version = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
+    version = core.holdings.get(id_in_form(read.actuation, "actuation"), MaterializationRecord)
     if version is None:
         return ""
     body = version.body
     permitted = read_version(body, core.holdings.get)
     causes: tuple[Cause, ...] = ()
     columns: set[str] = set()
-    if permitted is not None and permitted.claim.mode is Mode.RESTRICT:
+    if permitted is not None and permitted.claim.mode is OutcomeKind.RESTRICT:
         causes = causes_in(permitted.outcomes(core.holdings.get).values())
         columns = set(map(column_as_written, permitted.columns_withheld(core.holdings.get)))
     reasons = [with_columns(cause_form(cause, core.sentences())) for cause in causes]
@@ -106,7 +106,9 @@ def _withheld_from(core: CoalitionCore, read: InputRead) -> str:
     return f"{slot} {loss}: {'; '.join(reasons)}"
 
 
-def note_held_back(core: CoalitionCore, version: VerifiedRecord[Actuation], recipient: str) -> None:
+def note_held_back(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], recipient: str
+) -> None:
     """Remember that a copy or a key was not cleared. Only stores know for whom an asset is published."""
     held_back = core.coalitions.held_back
     held_back.setdefault((version.body.asset, version.body.partition), set()).add(recipient)
@@ -121,7 +123,9 @@ def forget_recipients(core: CoalitionCore, asset: str, recipients: set[str]) -> 
             members.difference_update(recipients)
 
 
-def forget_copies(core: CoalitionCore, version: VerifiedRecord[Actuation], recipient: str) -> None:
+def forget_copies(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], recipient: str
+) -> None:
     """Forget why partners got no copy of an asset, once the last of them gets one."""
     waiting = core.coalitions.held_back.get((version.body.asset, version.body.partition), set())
     waiting.discard(recipient)

@@ -19,11 +19,11 @@ import structlog
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
 from comity.attestation.evaluation.claims import permitted_classes
-from comity.node.access_checks.authorization import Cleared, unmet_by
-from comity.node.access_checks.request import Request, permits_of
-from comity.node.client.key_transport import Keys, KeysForm, Recipient, wrap
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.step_schemas import StartAnswer, StartForm
+from comity.node.access_checks.authorization import AccessGrant, unmet_by
+from comity.node.access_checks.request import AccessRequest, permits_of
+from comity.node.client.key_transport import KeysByHeader, KeysRequest, Recipient, wrap
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.step_schemas import StartRequest, StartResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, governs, named_here
 from comity.node.derived_state.record_limits import suggest_upgrade
@@ -46,15 +46,15 @@ from comity.node.intents.execution.permitted_reads import (
     partners_permit,
 )
 from comity.node.node_dir import data_keys
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.sealing_secrets import all_secrets, sealing_secret, secret_named
 from comity.protocol.bodies.execution import Permit, ShareRelease
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.frames import AskKeysFrame, KeysFrame, ProblemFrame
+from comity.protocol.exchange.frames import KeysFrame, KeysRequestFrame, ProblemFrame
 from comity.protocol.exchange.sealing import (
     SECRET_ID_BYTES,
-    Heading,
+    SealedFileHeader,
     keys_subject,
     recipient_statement,
     salt_of,
@@ -74,10 +74,10 @@ def _refusing_if_unready() -> Generator[None]:
     try:
         yield
     except ConfigError as exc:
-        raise Refused("sealing_unready", str(exc)) from exc
+        raise RequestRefusedError("sealing_unready", str(exc)) from exc
 
 
-def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -> StartAnswer:
+def start(core: CoalitionCore, home: NodeDirectory, form: StartRequest, since: int | None) -> StartResponse:
     """As `starts.start`. A sealed output begins only in a store that seals, and the answer has its key.
 
     Raises:
@@ -95,7 +95,7 @@ def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -
     if not sealed:
         return starts.start(core, form, since)
     if (recipient := form.recipient) is None:
-        raise Refused(
+        raise RequestRefusedError(
             "store_not_sealing",
             f"The policy requires {named_here(core, asset)} to be sealed, but this step would write it"
             " unencrypted.",
@@ -111,14 +111,14 @@ def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -
                 f"The policy requires {named_here(core, asset)} to be sealed, but members of"
                 f" {coalition.name} may not support sealing yet."
             )
-            raise Refused("sealing_unready", message, hint=suggest_upgrade(coalition.name))
+            raise RequestRefusedError("sealing_unready", message, hint=suggest_upgrade(coalition.name))
     require_attested(sealed, recipient)
     with _refusing_if_unready():
         secret = sealing_secret(home)
         wrap({}, recipient.key)  # If wrapping fails, it fails before the start is recorded.
 
-    def with_key(started: StartAnswer, partition: str) -> StartAnswer:
-        heading = Heading(
+    def with_key(started: StartResponse, partition: str) -> StartResponse:
+        heading = SealedFileHeader(
             asset, secret_id(secret) + salt_of(bytes.fromhex(started.start), partition), partition
         )
         return replace(started, key=wrap({heading: heading.key(secret)}, recipient.key))
@@ -127,7 +127,9 @@ def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -
     return replace(with_key(answer, form.partition), also=list(map(with_key, answer.also, form.also)))
 
 
-def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_bytes: bool) -> Keys:
+def give(
+    cleared: AccessGrant[KeyUse], home: NodeDirectory, giving: ShareRelease, *, same_bytes: bool
+) -> KeysByHeader:
     """The keys of own versions. The release of a key is recorded first, unless the same permit has got it before.
 
     The salt comes from the version's record, and never from a file. A file that was sealed in place has the recorded
@@ -143,7 +145,7 @@ def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_byt
     """
     core, versions = cleared.request.core, [version for _, version in cleared.request.versions]
     recorded = given_before(core, giving)
-    keys: Keys = {}
+    keys: KeysByHeader = {}
     unrecorded: defaultdict[str, list[bytes]] = defaultdict(list)
     # Each version, and whether its file may have been sealed in place.
     files = {version.id: (version, not version.body.seal) for version in versions}
@@ -159,7 +161,7 @@ def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_byt
             if in_place:
                 seals += [name + body.content.digest for name in secrets]
             for seal in seals:
-                heading = Heading(body.asset, seal, body.partition)
+                heading = SealedFileHeader(body.asset, seal, body.partition)
                 keys[heading] = heading.key(secrets.get(heading.secret) or secret_named(home, heading.secret))
             if seals and version.id not in recorded:
                 unrecorded[body.asset].append(version.id)
@@ -189,7 +191,7 @@ def record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str
     # The reader keeps the record too, so that a restored writer gets it back.
     reader = [permit.member for permit in core.holdings.get_all([giving.permit], Permit)]
     if core.publish(records, reader, durable=True).rejected:
-        raise Refused("key_refused", "The writer's node could not record the transfer.")
+        raise RequestRefusedError("key_refused", "The writer's node could not record the transfer.")
 
 
 def _stand_ins(core: CoalitionCore, version: VersionRecord) -> tuple[list[VersionRecord], bool]:
@@ -199,7 +201,7 @@ def _stand_ins(core: CoalitionCore, version: VersionRecord) -> tuple[list[Versio
     """
     same = with_same_bytes(core, version)
     earlier = (other for other in same if other.body.generation < version.body.generation)
-    unreadable = [other for other in earlier if any(unmet_by(Request("read", core, [(core, other)])))]
+    unreadable = [other for other in earlier if any(unmet_by(AccessRequest("read", core, [(core, other)])))]
     return [other for other in same if other not in unreadable], not unreadable
 
 
@@ -208,30 +210,34 @@ def _portions(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
     return (ordered[at : at + KEYS_MAX] for at in range(0, len(ordered), KEYS_MAX))
 
 
-def _wrap_keys(keys: Keys, recipient: bytes) -> bytes:
+def _wrap_keys(keys: KeysByHeader, recipient: bytes) -> bytes:
     with _refusing_if_unready():
         return wrap(keys, recipient)
 
 
-def _give_under_permit(cleared: Cleared[KeyUse], home: Home, recipient: bytes, *, same_bytes: bool) -> bytes:
+def _give_under_permit(
+    cleared: AccessGrant[KeyUse], home: NodeDirectory, recipient: bytes, *, same_bytes: bool
+) -> bytes:
     ((_, intent, permit),) = cleared.request.permits
     _wrap_keys({}, recipient)  # If wrapping fails, it fails before the release is recorded.
     giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
     return _wrap_keys(give(cleared, home, giving, same_bytes=same_bytes), recipient)
 
 
-def _key_between_ops(cleared: Cleared[Literal["own_key"]], home: Home, asset: str, intent: bytes) -> Keys:
+def _key_between_ops(
+    cleared: AccessGrant[Literal["own_key"]], home: NodeDirectory, asset: str, intent: bytes
+) -> KeysByHeader:
     """The key for values that pass between the ops of one intent. `cleared` only proves that its permits hold."""
     del cleared
     data_keys.make_secret(home)
-    heading = Heading(asset, bytes(SECRET_ID_BYTES) + intent)
+    heading = SealedFileHeader(asset, bytes(SECRET_ID_BYTES) + intent)
     return {heading: heading.key(data_keys.derived_key(home, "values between ops"))}
 
 
 class KeyRequest(NamedTuple):
     coalition: CoalitionCore
     writer: str
-    frame: AskKeysFrame
+    frame: KeysRequestFrame
 
 
 @dataclass(slots=True)
@@ -240,7 +246,7 @@ class InputKeys:
     requests: list[KeyRequest] = field(default_factory=list[KeyRequest])
 
 
-def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
+def for_step(core: CoalitionCore, home: NodeDirectory, form: KeysRequest) -> InputKeys:
     """Give a permitted step the keys of inputs that this organization wrote, and sign requests to the other writers.
 
     All permits must be in force, and the own inputs still valid. If a process was attested, only that process gets
@@ -253,14 +259,14 @@ def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
     intent_id, wanted = id_in_form(form.intent, "intent"), InputKeys()
     answer, assets = decisions.answer(core, intent_id), {asset_id(core, name) for name in form.assets}
     if form.permit not in ("", answer.permit):
-        raise Refused(
+        raise RequestRefusedError(
             "permit_expired", "The permit is no longer current because the intent was put to a new vote."
         )
     if answer.outcome not in PERMITTED:
-        raise Refused("not_permitted", "The intent has no permit.")
+        raise RequestRefusedError("not_permitted", "The intent has no permit.")
     same_bytes = form.same_bytes_in is not None
     permits, outputs = permits_of(core, intent_id), {output.asset for output in answer.outputs}
-    in_force = clear_or_renew(Request("own_key", core, permits=permits))
+    in_force = clear_or_renew(AccessRequest("own_key", core, permits=permits))
     for step_permit in permits:
         coalition, intent, permit = step_permit
         permitted = permitted_classes(intent.body, permit.body.claims)
@@ -273,7 +279,9 @@ def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
         for (origin, writer), versions in by_writer.items():
             if writer == core.identity.member:
                 cleared = clear_for_reader(
-                    Request("own_key", origin, [(origin, version) for version in versions], [step_permit])
+                    AccessRequest(
+                        "own_key", origin, [(origin, version) for version in versions], [step_permit]
+                    )
                 )
                 wanted.wrapped.append(
                     _give_under_permit(cleared, home, form.recipient.key, same_bytes=same_bytes)
@@ -290,30 +298,30 @@ def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
 
 
 def _key_requests(
-    core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysForm
-) -> Iterator[AskKeysFrame]:
+    core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysRequest
+) -> Iterator[KeysRequestFrame]:
     """The requests to one writer. It may not have voted, so they bring the records of the decision."""
     recipient, encoded = form.recipient, decision_records(core, permit)
     signature = core.identity.author.signer.sign(recipient_statement(recipient.key, permit.id))
     same_bytes = form.same_bytes_in is not None
     for portion in _portions(versions):
-        yield AskKeysFrame(
+        yield KeysRequestFrame(
             permit.id, tuple(portion), recipient.key, signature, recipient.signature, encoded, same_bytes
         )
 
 
-def for_peer(core: CoalitionCore, home: Home, request: AskKeysFrame) -> KeysFrame | ProblemFrame:
+def for_peer(core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame) -> KeysFrame | ProblemFrame:
     """Answer the request of another member's node. Its signatures count, and not the connection."""
     try:
         return KeysFrame(_for_partner(core, home, request))
-    except Refused as exc:
+    except RequestRefusedError as exc:
         if exc.code != "sealing_unready":
             return ProblemFrame(exc.code, exc.message[:255])
         log.warning("sealing_unready", detail=exc.message)
         return ProblemFrame(exc.code, "The writer's node cannot derive the key. Its log has the details.")
 
 
-def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> bytes:
+def _for_partner(core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame) -> bytes:
     """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none.
 
     The permit must be in force. Its node, and any attested process, must have signed the recipient's key. Each version
@@ -323,18 +331,20 @@ def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> byte
     _, intent, permit = held = partners_permit(core, request.permit, "partner_key")
     node = core.holdings.directory.find(permit.header)
     if node is None:
-        raise Refused("key_refused", "The request has no valid permit.")
+        raise RequestRefusedError("key_refused", "The request has no valid permit.")
     if not verify_signature(node.key, recipient_statement(request.recipient, permit.id), request.signature):
-        raise Refused("key_refused", "The request was not signed by the node that the permit was issued to.")
+        raise RequestRefusedError(
+            "key_refused", "The request was not signed by the node that the permit was issued to."
+        )
     classes = permitted_classes(intent.body, permit.body.claims)
     require_attested(classes, Recipient(request.recipient, request.attested))
     versions = [(core, version) for version in own_inputs(held, request.versions, "partner_key")]
     same_bytes = request.same_bytes and len(versions) == 1
-    cleared = clear_for_reader(Request("partner_key", core, versions, [held], intent.member))
+    cleared = clear_for_reader(AccessRequest("partner_key", core, versions, [held], intent.member))
     return _give_under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
 
 
-def for_check(core: CoalitionCore, home: Home, form: KeysForm, worker: str) -> bytes:
+def for_check(core: CoalitionCore, home: NodeDirectory, form: KeysRequest, worker: str) -> bytes:
     """The wrapped key of an own version for a check, which has no permit. A failed check may run again.
 
     Raises:
@@ -344,12 +354,12 @@ def for_check(core: CoalitionCore, home: Home, form: KeysForm, worker: str) -> b
     core = core.coalitions.holder(version_id, core)
     version = held_version(core, version_id)
     if version.member != core.identity.member:
-        raise Refused(
+        raise RequestRefusedError(
             "key_refused",
             f"Only {version.member} can run checks on {version.body.asset}, because checks run without a"
             " permit.",
         )
-    cleared = clear_for_reader(Request("check", core, [(core, version)]))
+    cleared = clear_for_reader(AccessRequest("check", core, [(core, version)]))
     _wrap_keys({}, form.recipient.key)
     giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
     keys = give(cleared, home, giving, same_bytes=form.same_bytes_in is not None)

@@ -18,10 +18,10 @@ from comity.attestation.evaluation.claims import permitted_items
 from comity.attestation.state_machines.releases import back_to_copy, has_results, recipients_waited_for
 from comity.node.access_checks.authorization import unmet_by
 from comity.node.access_checks.copy_status import copy_causes, copy_request, results_in
-from comity.node.client.governance_schemas import ReleaseForm
-from comity.node.client.problems import Refused
-from comity.node.client.share_schemas import Share, ShareForm
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.share_schemas import Share, ShareRequest
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id, governs, named_here
 from comity.node.derived_state.results import WAITING_MAX, VersionRecord, is_copied, is_result, versions_in
@@ -37,12 +37,12 @@ from comity.node.derived_state.versions import findings_against, held_version, w
 from comity.node.intents.execution.copies import releasable_to
 from comity.node.intents.execution.reported_refusals import forget_recipients, note_held_back
 from comity.node.messages.escaping import named
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.share_state import write_shares
-from comity.node.node_dir.shared_files import SharedFiles, Upload, Wanted
+from comity.node.node_dir.shared_files import RetainedFiles, SharedFileStore, Upload
 from comity.node.store.rows import Head
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.protocol.bodies.execution import Actuation, Intent, Permit, Start
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Start
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.partitioning import KEY_SEPARATOR, Partitioning
 from comity.protocol.limits import PARTITIONING_BYTES_MAX
@@ -55,7 +55,7 @@ NEWEST_KEPT: Final = 2
 _CHECK_FAILED: Final = "observation_failed"
 
 
-def change(core: CoalitionCore, home: Home, form: ShareForm) -> None:
+def change(core: CoalitionCore, home: NodeDirectory, form: ShareRequest) -> None:
     """Add or remove the recipients of a share. It holds for the next range of any transfer.
 
     Raises:
@@ -70,7 +70,7 @@ def change(core: CoalitionCore, home: Home, form: ShareForm) -> None:
         if not stopped:
             whom = " or ".join(map(named, form.to)) or "anyone"
             text = f"{named(form.asset)} is not shared with {whom}."
-            raise Refused("not_found", text, 404, "To list your shares, run `comity share`.")
+            raise RequestRefusedError("not_found", text, 404, "To list your shares, run `comity share`.")
         recipients -= stopped
         forget_recipients(core, asset, stopped)
     else:
@@ -85,14 +85,14 @@ def change(core: CoalitionCore, home: Home, form: ShareForm) -> None:
     _save_share(core, home, share, applies_unsaved=form.stop)
 
 
-def _save_share(core: CoalitionCore, home: Home, share: Share, *, applies_unsaved: bool) -> None:
+def _save_share(core: CoalitionCore, home: NodeDirectory, share: Share, *, applies_unsaved: bool) -> None:
     shares = {**core.stopped_shares, **core.shares, share.asset: share}.values()
     if applies_unsaved:
         core.set_shares(shares)
     try:
         write_shares(home, shares)
     except ConfigError as exc:
-        raise Refused(
+        raise RequestRefusedError(
             "shares_full",
             str(exc),
             hint=("The change was not saved. Run the command again before the node restarts."),
@@ -101,7 +101,7 @@ def _save_share(core: CoalitionCore, home: Home, share: Share, *, applies_unsave
 
 
 def save_partitioning(
-    core: CoalitionCore, home: Home, version_id: bytes, partitioning: Partitioning | None
+    core: CoalitionCore, home: NodeDirectory, version_id: bytes, partitioning: Partitioning | None
 ) -> None:
     """Store the partitioning that a step reported with a new production version, if this coalition shares the asset.
 
@@ -142,7 +142,7 @@ def _partners_named(core: CoalitionCore, names: Sequence[str]) -> set[str]:
     partners = set(core.holdings.epoch.members) - {core.identity.member}
     if not partners:
         text = f"The coalition {core.name} has no other members."
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             text,
             422,
@@ -150,16 +150,20 @@ def _partners_named(core: CoalitionCore, names: Sequence[str]) -> set[str]:
         )
     if others := set(names) - partners:
         text = f"{named(min(others))} is not a partner in {core.name}."
-        raise Refused("form_invalid", text, 422, f"Your partners are: {', '.join(sorted(partners))}.")
+        raise RequestRefusedError(
+            "form_invalid", text, 422, f"Your partners are: {', '.join(sorted(partners))}."
+        )
     return set(names) or partners
 
 
 def _require_shareable(core: CoalitionCore, asset: str) -> None:
     name = named(named_here(core, asset))
     if "*" in asset:
-        raise Refused("form_invalid", f"{name} is a pattern. Share each asset individually by name.", 422)
+        raise RequestRefusedError(
+            "form_invalid", f"{name} is a pattern. Share each asset individually by name.", 422
+        )
     if core.holdings.epoch.writer_of(asset) != core.identity.member:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             f"{name} does not belong to your organization. Only the member that writes an asset can share"
             " it.",
@@ -171,7 +175,9 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
             f"The policy covers {', '.join(patterns[:8])}. Add an `[[assets]]` entry and run `comity policy"
             " publish`."
         )
-        raise Refused("form_invalid", f"The policy of {core.name} does not cover {name}.", 422, hint)
+        raise RequestRefusedError(
+            "form_invalid", f"The policy of {core.name} does not cover {name}.", 422, hint
+        )
     for coalition in core.coalitions.present():
         for head in coalition.store.heads(asset, coalition=coalition.coalition, limit=1):
             if is_in_engine(held_version(coalition, head.actuation).body.content.media_type):
@@ -179,7 +185,7 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
                     f"{name} cannot be shared because it is computed inside a database or Spark, so its rows"
                     " never pass through a step."
                 )
-                raise Refused("form_invalid", text, 422, f"To share this data, {RETURN_A_TABLE}.")
+                raise RequestRefusedError("form_invalid", text, 422, f"To share this data, {RETURN_A_TABLE}.")
 
 
 def start_of(core: CoalitionCore, start_id: bytes) -> tuple[CoalitionCore, VerifiedRecord[Start]]:
@@ -187,7 +193,7 @@ def start_of(core: CoalitionCore, start_id: bytes) -> tuple[CoalitionCore, Verif
     core = core.coalitions.holder(start_id, core)
     start = core.holdings.get(start_id, Start)
     if start is None or start.member != core.identity.member:
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "Start record not found. The node has no record that your organization's step began work on"
             " this output.",
@@ -210,7 +216,7 @@ def upload_under(core: CoalitionCore, start: VerifiedRecord[Start], partition: s
         core.holdings.get(start.body.intent, Intent),
     )
     if permit is None or intent is None:
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "The start record has no permit. The node cannot find the permit or intent under which the step"
             " began work on this output.",
@@ -218,7 +224,7 @@ def upload_under(core: CoalitionCore, start: VerifiedRecord[Start], partition: s
         )
     permitted = next(permitted_items(intent.body, permit.body, asset, partition), None)
     if permitted is None or not start.body.covers(partition):
-        raise Refused(
+        raise RequestRefusedError(
             "start_unknown",
             "The start record is for a different partition. A step can upload only the partitions that it"
             " told the node it was starting.",
@@ -226,18 +232,18 @@ def upload_under(core: CoalitionCore, start: VerifiedRecord[Start], partition: s
         )
     generation = permitted.item.generation
     if newest_generation(core, asset, partition) >= generation:
-        raise Refused("slot_taken", "Another run has already materialized this version.")
+        raise RequestRefusedError("slot_taken", "Another run has already materialized this version.")
     return Upload(asset, partition, generation, start.id)
 
 
-def offer_new(core: CoalitionCore, files: SharedFiles, version_ids: Sequence[bytes]) -> list[TermForm]:
+def offer_new(core: CoalitionCore, files: SharedFileStore, version_ids: Sequence[bytes]) -> list[CodedReason]:
     """Note new versions of one asset that wait for an approval. Returns why recipients cannot fetch the versions.
 
     Versions of one step mostly lack the same things, so only the first is cleared unless each needs an approval.
     """
     core = core.coalitions.holder(version_ids[0], core)
-    causes: list[TermForm] = []
-    for number, version in enumerate(core.holdings.get_all(version_ids, Actuation)):
+    causes: list[CodedReason] = []
+    for number, version in enumerate(core.holdings.get_all(version_ids, MaterializationRecord)):
         if version.header.realm != PRODUCTION:
             continue
         shared = [
@@ -268,7 +274,7 @@ def _needs_release(core: CoalitionCore, version: VersionRecord, member: str) -> 
     return [readable.id for readable in back_to_copy(core.holdings, version, member)] != [version.id]
 
 
-def _lacking(core: CoalitionCore, version: VersionRecord, member: str) -> list[TermForm]:
+def _lacking(core: CoalitionCore, version: VersionRecord, member: str) -> list[CodedReason]:
     request = copy_request(core, version, member)
     unmet = list(unmet_by(request))
     if not unmet:
@@ -277,15 +283,17 @@ def _lacking(core: CoalitionCore, version: VersionRecord, member: str) -> list[T
     return copy_causes(request, unmet)
 
 
-def _release(core: CoalitionCore, result: VersionRecord, member: str) -> list[TermForm]:
+def _release(core: CoalitionCore, result: VersionRecord, member: str) -> list[CodedReason]:
     """Record that a member may fetch a result, or else that the result waits. Returns the causes for which it does."""
-    form = ReleaseForm(result.id.hex(), member, copying=True, sealed=bool(result.body.seal))
+    form = ReleaseRequest(result.id.hex(), member, copying=True, sealed=bool(result.body.seal))
     return releasable_to(core, result.id, form, through_node=True).causes
 
 
-def settle(core: CoalitionCore, files: SharedFiles, asset: str, partitions: Iterable[str]) -> list[Wanted]:
+def settle(
+    core: CoalitionCore, files: SharedFileStore, asset: str, partitions: Iterable[str]
+) -> list[RetainedFiles]:
     """Release the approved results of some partitions, and say which of their files stay."""
-    wanted: list[Wanted] = []
+    wanted: list[RetainedFiles] = []
     coalitions = sharing_coalitions(core, asset)
     if core.coalitions.out:
         # A coalition that is out may share the asset, or hold a result back.
@@ -305,12 +313,12 @@ def settle(core: CoalitionCore, files: SharedFiles, asset: str, partitions: Iter
                     kept += _usable(coalition, (r.made for r in results_in(coalition, head) if not r.reason))
         names = {files.path_of(version.body).name for version in kept}
         wanted.append(
-            Wanted(files.folder_of(asset, partition), names, newest_generation(core, asset, partition))
+            RetainedFiles(files.folder_of(asset, partition), names, newest_generation(core, asset, partition))
         )
     return wanted
 
 
-def _release_approved(core: CoalitionCore, files: SharedFiles, head: Head) -> None:
+def _release_approved(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
     """Let each recipient fetch its newest approved result. A new recipient's result begins to wait."""
     if core.restored.unconfirmed() is not None:
         return

@@ -7,7 +7,7 @@ from typing import Final
 
 from comity.attestation.state_machines.supporting_records import certificate_records
 from comity.node.core.core import CoalitionCore
-from comity.protocol.bodies.execution import Actuation, Intent, Start
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Start
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sidecar import Sidecar, decode_sidecar
 from comity.protocol.serialization.encoding import encode
@@ -51,7 +51,7 @@ def sidecar_for(core: CoalitionCore, actuation: bytes, *, own: bool = False) -> 
         own: whether it lies beside the organization's own version. A partner may lack the other records, so the
             sidecar of a copy always has all.
     """
-    version = core.holdings.get(actuation, Actuation)
+    version = core.holdings.get(actuation, MaterializationRecord)
     start = core.holdings.get(version.body.start, Start) if version is not None else None
     if version is not None and start is not None and own and _may_omit_intent(core, version.body):
         records = [version.record, start.record]
@@ -61,7 +61,7 @@ def sidecar_for(core: CoalitionCore, actuation: bytes, *, own: bool = False) -> 
     return base64.b64encode(encode(sidecar)).decode()
 
 
-def _may_omit_intent(core: CoalitionCore, version: Actuation) -> bool:
+def _may_omit_intent(core: CoalitionCore, version: MaterializationRecord) -> bool:
     """Whether a version's sidecar may omit the intent, because another output's has it: see `ITEMS_REPEATED`."""
     intent = core.holdings.get(version.intent, Intent)
     classes = intent.body.classes if intent is not None else ()

@@ -18,10 +18,10 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.claims import permitted_items
-from comity.node.access_checks.authorization import Cleared, clear
-from comity.node.access_checks.request import HeldPermit, Request
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.step_schemas import STARTED_TOGETHER_MAX, StartAnswer, StartForm
+from comity.node.access_checks.authorization import AccessGrant, clear
+from comity.node.access_checks.request import AccessRequest, CoalitionPermit
+from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.step_schemas import STARTED_TOGETHER_MAX, StartRequest, StartResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import standing
@@ -35,7 +35,7 @@ from comity.node.intents.deciding.intent_submission import begun_by_others, may_
 from comity.node.intents.drafting.drafts import RUN_CHARS
 from comity.node.intents.execution.copies import require_store_with_copies
 from comity.node.store.head_names import filed_as
-from comity.protocol.bodies.execution import Actuation, Intent, Permit, RunReference, Start
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, RunReference, Start
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.serialization.envelope import SignedRecord
@@ -43,7 +43,7 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, on
 
 
 @dataclass(frozen=True)
-class _Beginning:
+class _StartContext:
     """The values that outputs share when they begin together.
 
     `records` maps each partition of the asset to its starts and actuations under the permit. `since` is as in `start`.
@@ -59,12 +59,14 @@ class _Beginning:
     since: int | None
 
     @cached_property
-    def cleared(self) -> Cleared[Literal["start"]]:
+    def cleared(self) -> AccessGrant[Literal["start"]]:
         """Raises: NotCleared: no new work may begin."""
-        return clear(Request("start", self.core, permits=[HeldPermit(self.core, self.intent, self.permit)]))
+        return clear(
+            AccessRequest("start", self.core, permits=[CoalitionPermit(self.core, self.intent, self.permit)])
+        )
 
 
-def start(core: CoalitionCore, form: StartForm, since: int | None = None) -> StartAnswer:
+def start(core: CoalitionCore, form: StartRequest, since: int | None = None) -> StartResponse:
     """Begin an output under its permit, and further partitions of it. The start records are on disk when this returns.
 
     Every deciding coalition needs a permit that is in force, is this run's, and is unused for the partition. An output
@@ -98,7 +100,7 @@ def start(core: CoalitionCore, form: StartForm, since: int | None = None) -> Sta
     return answers[0]
 
 
-def start_twin(core: CoalitionCore, form: StartForm) -> None:
+def start_twin(core: CoalitionCore, form: StartRequest) -> None:
     """Begin in one coalition the outputs that another one has begun. Raises: Refused: as `start`."""
     _write_starts(*_check_request(core, form, None))
 
@@ -113,15 +115,15 @@ def _common_run(deciders: decisions.LinkedIntents) -> str:
     return ""
 
 
-def _write_starts(beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
+def _write_starts(beginning: _StartContext, ready: Sequence[_StartablePartition]) -> StartResponse:
     """Write the starts in one coalition, up to the first group that is refused. Raises only if nothing has begun."""
-    answers: list[StartAnswer] = []
+    answers: list[StartResponse] = []
     written: list[SignedRecord] = []
     with beginning.core.store.batch(durable=True):
         try:
             for group in _group_neighbours(beginning, ready):
                 answers += _start_group(beginning, group, written)
-        except Refused:
+        except RequestRefusedError:
             if not answers:
                 raise
         beginning.core.admit(written, own=True)
@@ -130,34 +132,34 @@ def _write_starts(beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer
 
 
 def _check_request(
-    core: CoalitionCore, form: StartForm, since: int | None
-) -> tuple[_Beginning, list[_Ready]]:
+    core: CoalitionCore, form: StartRequest, since: int | None
+) -> tuple[_StartContext, list[_StartablePartition]]:
     """The partitions that may begin in one coalition, up to the first refusal. Raises only for the first partition."""
     if len(form.also) > STARTED_TOGETHER_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             f"The request field `also` can have at most {STARTED_TOGETHER_MAX} partitions.",
             422,
         )
     beginning = _check_permit(core, form, since)
     ready = [_check_partition(core, form, beginning, form.partition)]
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(RequestRefusedError):
         for partition in form.also:
             ready.append(_check_partition(core, form, beginning, partition))  # noqa: PERF401  # a refusal leaves those before it
     return beginning, ready
 
 
 @dataclass(frozen=True, slots=True)
-class _Ready:
+class _StartablePartition:
     """A partition that may begin. `basis` is the clearance for a new start, or the id of an open start that goes on."""
 
     partition: str
     put_back: str
     attempt: int
-    basis: Cleared[Literal["start"]] | bytes
+    basis: AccessGrant[Literal["start"]] | bytes
 
 
-def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _Beginning:
+def _check_permit(core: CoalitionCore, form: StartRequest, since: int | None) -> _StartContext:
     """Check that a run may begin an asset under its intent's permit, and collect the earlier work on its partitions.
 
     The permit has to be in force, list the partition, and be unused for it. The run has to be the intent's own, or
@@ -168,31 +170,33 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
     intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
     tracked = core.requester.tracked(intent_id)
     if tracked is None:
-        raise Refused("not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404)
+        raise RequestRefusedError(
+            "not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404
+        )
     permit, intent, now = tracked.standing_permit, tracked.intent, core.clock.now()
     if permit is None:
-        raise Refused("not_permitted", f"The intent has no permit (status: {tracked.standing}).")
+        raise RequestRefusedError("not_permitted", f"The intent has no permit (status: {tracked.standing}).")
     _require_listed(intent.body, permit.body, asset, form.partition)
     records = core.holdings.under(permit.id)
     run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)
     by_partition: defaultdict[str, list[AnyRecord]] = defaultdict(list)
-    beginning = _Beginning(core, permit, intent, asset, run, now, by_partition, since)
+    beginning = _StartContext(core, permit, intent, asset, run, now, by_partition, since)
     if since is None:
         _ = beginning.cleared
     else:
         # A retry may find its open start. If it does not, `_check_partition` demands the clearance to start.
-        clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
+        clear(AccessRequest("finish", core, permits=[CoalitionPermit(core, intent, permit)]))
     if form.partition in promoted_partitions(records, permit.id, asset):
-        raise Refused("permit_used", "This permit was already used to write this output.")
+        raise RequestRefusedError("permit_used", "This permit was already used to write this output.")
     if not may_begin(core, intent_id, run.run):
-        raise Refused(
+        raise RequestRefusedError(
             "permit_of_another_run",
             f"The permit was issued for run {intent.body.run.run}, and run {run.run} has not requested the"
             " same work, so it cannot use this permit.",
             hint="Submit the step first. The run is then assigned either this intent or a new one.",
         )
     if begun_by_others(records, permit.id, {run.run, *form.resumes}):
-        raise Refused(
+        raise RequestRefusedError(
             "permit_of_another_run",
             "Another run has already started work under this permit.",
             hint="Submit the step again to get a separate intent for this run.",
@@ -201,17 +205,21 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
         if isinstance(record.body, Start) and record.body.asset == asset:
             for partition in filter(record.body.covers, {form.partition, *form.also}):
                 by_partition[partition].append(record)
-        elif isinstance(record.body, Actuation) and record.body.asset == asset:
+        elif isinstance(record.body, MaterializationRecord) and record.body.asset == asset:
             by_partition[record.body.partition].append(record)
     return beginning
 
 
 def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) -> None:
     if not any(permitted_items(intent, permit, asset, partition)):
-        raise Refused("not_permitted", f"The permit does not cover {asset} {partition}".rstrip() + ".")
+        raise RequestRefusedError(
+            "not_permitted", f"The permit does not cover {asset} {partition}".rstrip() + "."
+        )
 
 
-def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning, partition: str) -> _Ready:
+def _check_partition(
+    core: CoalitionCore, form: StartRequest, beginning: _StartContext, partition: str
+) -> _StartablePartition:
     """Refuse a partition unless the permit lists it, is unused for it, and no other intent has filled its slot.
 
     The run's open start, which has no result yet, is reused if the step continues it (`goes_on`) or retries its
@@ -222,22 +230,24 @@ def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning
     records = beginning.records.get(partition, [])
     _require_listed(intent.body, permit.body, asset, partition)
     if partition in promoted_partitions(records, permit.id, asset):
-        raise Refused("permit_used", "This permit was already used to write this output.")
+        raise RequestRefusedError("permit_used", "This permit was already used to write this output.")
     require_free_slot(core, intent, asset, partition)
     put_back = _to_put_back(core, asset, partition, intent.header.realm)
     open_start = _open_start(records, beginning.run.run)
     if open_start is not None:
         answered = beginning.since is not None and open_start.header.at >= beginning.since
         if form.goes_on or answered:
-            return _Ready(partition, put_back, open_start.body.attempt, open_start.id)
+            return _StartablePartition(partition, put_back, open_start.body.attempt, open_start.id)
     cleared = beginning.cleared
     taken = {started.body.attempt for started in only(Start, records)}
     attempts = range(1, intent.body.attempts_max + 1)
     attempt = next((number for number in attempts if number not in taken), attempts.stop)
-    return _Ready(partition, put_back, attempt, cleared)
+    return _StartablePartition(partition, put_back, attempt, cleared)
 
 
-def _group_neighbours(beginning: _Beginning, ready: Sequence[_Ready]) -> Iterator[list[_Ready]]:
+def _group_neighbours(
+    beginning: _StartContext, ready: Sequence[_StartablePartition]
+) -> Iterator[list[_StartablePartition]]:
     """Group new starts of partitions that sort next to each other and share an attempt; never in the first edition."""
     classes = beginning.intent.body.classes
     listed = sorted(
@@ -260,8 +270,8 @@ def _group_neighbours(beginning: _Beginning, ready: Sequence[_Ready]) -> Iterato
 
 
 def _start_group(
-    beginning: _Beginning, group: Sequence[_Ready], written: list[SignedRecord]
-) -> list[StartAnswer]:
+    beginning: _StartContext, group: Sequence[_StartablePartition], written: list[SignedRecord]
+) -> list[StartResponse]:
     """Begin a group of partitions with one start, and add its record, if it is new, to those that are `written`.
 
     An open start is returned again. If the store has the attempt already, the partitions begin one by one, each with
@@ -269,7 +279,7 @@ def _start_group(
     """
     core, (first, *others) = beginning.core, group
     if isinstance(first.basis, bytes):
-        return [StartAnswer(first.basis.hex(), first.attempt, first.put_back)]
+        return [StartResponse(first.basis.hex(), first.attempt, first.put_back)]
     ((_, intent, permit),) = first.basis.request.permits
     for attempt in range(first.attempt, intent.body.attempts_max + 1):
         body = Start(
@@ -287,11 +297,13 @@ def _start_group(
         kept = core.store.start_once(permit.id, beginning.asset, first.partition, attempt, record, also)
         if kept.id == record.id:
             written.append(record)
-            return [StartAnswer(record.id.hex(), attempt, output.put_back) for output in group]
+            return [StartResponse(record.id.hex(), attempt, output.put_back) for output in group]
         if others:
             # The store has a start of one of them that is not in memory.
             return [answer for output in group for answer in _start_group(beginning, [output], written)]
-    raise Refused("attempts_used", f"This intent has used all {intent.body.attempts_max} of its attempts.")
+    raise RequestRefusedError(
+        "attempts_used", f"This intent has used all {intent.body.attempts_max} of its attempts."
+    )
 
 
 def _to_put_back(core: CoalitionCore, asset: str, partition: str, realm: str) -> str:
@@ -300,7 +312,7 @@ def _to_put_back(core: CoalitionCore, asset: str, partition: str, realm: str) ->
     stands = standing(core.holdings, newest[0]) if newest else None
     if stands is None or stands.actuation == newest[0].actuation or realm in APART:
         return ""
-    version = core.holdings.get(stands.actuation, Actuation)
+    version = core.holdings.get(stands.actuation, MaterializationRecord)
     return version.body.content.digest.hex() if version is not None else ""
 
 
@@ -310,5 +322,8 @@ def _open_start(records: Sequence[AnyRecord], run: str) -> VerifiedRecord[Start]
     newest = max(of_run, key=lambda started: started.body.attempt, default=None)
     if newest is None:
         return None
-    done = any(isinstance(record.body, Actuation) and record.body.start == newest.id for record in records)
+    done = any(
+        isinstance(record.body, MaterializationRecord) and record.body.start == newest.id
+        for record in records
+    )
     return None if done else newest

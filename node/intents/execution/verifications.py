@@ -8,20 +8,20 @@ from dataclasses import replace
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
 from comity.attestation.state_machines.evaluation_context import adverse_to
-from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.problems import RequestRefusedError, id_in_form
 from comity.node.client.step_schemas import (
-    CheckAnswer,
-    CheckForm,
-    VerificationAnswer,
-    VerificationForm,
-    WithdrawalAnswer,
+    CheckRequest,
+    CheckResponse,
+    VerificationRequest,
+    VerificationResponse,
+    WithdrawalResponse,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id
 from comity.node.derived_state.record_lookup import target_of
 from comity.node.derived_state.versions import held_version, report_counts, revoked_by
 from comity.node.messages.coded_reasons import cause_of
-from comity.protocol.bodies.execution import Actuation, Observation, Verification
+from comity.protocol.bodies.execution import MaterializationRecord, Observation, Verification
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.errors import DecodeError, LocalProtocolError
@@ -30,7 +30,7 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import AnyRecord, only
 
 
-def verify_version(core: CoalitionCore, form: VerificationForm) -> VerificationAnswer:
+def verify_version(core: CoalitionCore, form: VerificationRequest) -> VerificationResponse:
     """Sign and publish this organization's verdict on any member's promoted version, even if it will not count.
 
     It `counts` only if it is a failure, and this organization may report on the version. The writer's node then reacts.
@@ -40,7 +40,7 @@ def verify_version(core: CoalitionCore, form: VerificationForm) -> VerificationA
     """
     version = held_version(core, target_of(core, form.name, form.partition))
     if version.header.outcome != "promoted":
-        raise Refused(
+        raise RequestRefusedError(
             "not_promoted",
             f"Version {version.id.hex()[:16]} is not committed (status: {version.header.outcome}), so it"
             " cannot be read.",
@@ -49,11 +49,11 @@ def verify_version(core: CoalitionCore, form: VerificationForm) -> VerificationA
     try:
         record = verification_of(core, version.record, checks, form.outcome)
     except (LocalProtocolError, DecodeError) as exc:
-        raise Refused("form_invalid", str(exc), 422) from exc
+        raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     core.publish([record])
     report = core.holdings.get(record.id)
     counts = report is not None and form.outcome == "failed" and report_counts(core, report, version)
-    return VerificationAnswer(
+    return VerificationResponse(
         verification=record.id.hex(),
         actuation=version.id.hex(),
         asset=version.body.asset,
@@ -72,7 +72,9 @@ def verification_of(
     )
 
 
-def record_check_everywhere(core: CoalitionCore, form: CheckForm, since: int | None = None) -> CheckAnswer:
+def record_check_everywhere(
+    core: CoalitionCore, form: CheckRequest, since: int | None = None
+) -> CheckResponse:
     """Record the result of a check in each coalition that has a record of the version, as `checked` does."""
     version_id = id_in_form(form.actuation, "actuation")
     core = core.coalitions.holder(version_id, core)
@@ -82,7 +84,7 @@ def record_check_everywhere(core: CoalitionCore, form: CheckForm, since: int | N
     return answer
 
 
-def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> CheckAnswer:
+def checked(core: CoalitionCore, form: CheckRequest, since: int | None = None) -> CheckResponse:
     """Sign and publish the result of a check on a version. A failure below the severity `error` is only `observed`.
 
     If this node's key has signed the opposite result of the same check on this version, that report is withdrawn.
@@ -93,19 +95,21 @@ def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> C
     Raises:
         Refused: `not_found`: the id is no version of this asset and partition; `form_invalid`.
     """
-    version = core.holdings.get(id_in_form(form.actuation, "actuation"), Actuation)
+    version = core.holdings.get(id_in_form(form.actuation, "actuation"), MaterializationRecord)
     slot = (asset_id(core, form.asset), form.partition)
     if version is None or (version.body.asset, version.body.partition) != slot:
-        raise Refused("not_found", f"This node has no version {form.actuation[:16]} of {slot[0]}.", 404)
+        raise RequestRefusedError(
+            "not_found", f"This node has no version {form.actuation[:16]} of {slot[0]}.", 404
+        )
     if form.realm not in ("", PRODUCTION) and version.header.realm == PRODUCTION:
         # A pull request's check must neither block a production version nor lift a block.
-        return CheckAnswer("", counts=False)
+        return CheckResponse("", counts=False)
     outcome = "passed" if form.passed else "failed" if form.severity == "error" else "observed"
     parameters: dict[str, int | str] = {"check": form.check, "severity": form.severity}
     now = core.clock.now()
     same = _same_result_since(core, version, outcome, parameters, since) if since is not None else None
     if same is not None:
-        return CheckAnswer(same.id.hex(), report_counts(core, same, version))
+        return CheckResponse(same.id.hex(), report_counts(core, same, version))
     opposites = _opposite_results(core, version, form)
     try:
         body = Observation(salt=NO_SALT, claim=ASSET_CHECK, parameters=parameters)
@@ -113,11 +117,11 @@ def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> C
             "observation", body, now, subject=(version.id,), outcome=outcome, realm=version.header.realm
         )
     except (LocalProtocolError, DecodeError) as exc:
-        raise Refused("form_invalid", str(exc), 422) from exc
+        raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     reason = "check_passed" if form.passed else "check_failed"
     core.publish([record, *(_revocation(core, opposite, reason) for opposite in opposites)])
     report = core.holdings.get(record.id)
-    return CheckAnswer(record.id.hex(), report is not None and report_counts(core, report, version))
+    return CheckResponse(record.id.hex(), report is not None and report_counts(core, report, version))
 
 
 def _same_result_since(
@@ -135,7 +139,7 @@ def _same_result_since(
     return max(same, key=lambda report: (report.header.at, report.id), default=None)
 
 
-def _opposite_results(core: CoalitionCore, version: AnyRecord, form: CheckForm) -> list[AnyRecord]:
+def _opposite_results(core: CoalitionCore, version: AnyRecord, form: CheckRequest) -> list[AnyRecord]:
     """The opposite results of the same check that this node has signed and not withdrawn."""
     if form.passed:
         reports, _ = adverse_to({version.id}, core.holdings)
@@ -159,7 +163,7 @@ def _revocation(core: CoalitionCore, report: AnyRecord, reason: str) -> SignedRe
     return core.identity.author.write("revocation", body, core.clock.now(), subject=(report.id,))
 
 
-def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalAnswer:
+def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalResponse:
     """Withdraw a report of this node about a version. If it is withdrawn already, the answer is the same revocation.
 
     Raises:
@@ -167,9 +171,11 @@ def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalAnswer:
     """
     report = core.holdings.get(record_id)
     if report is None or not isinstance(report.body, Verification | Observation):
-        raise Refused("not_found", f"This node has no verification with the ID {record_id.hex()[:16]}.", 404)
+        raise RequestRefusedError(
+            "not_found", f"This node has no verification with the ID {record_id.hex()[:16]}.", 404
+        )
     if report.header.key != core.identity.author.signer.key_id:
-        raise Refused(
+        raise RequestRefusedError(
             "not_its_author",
             f"The report was signed by {report.member} with a key other than this node's.",
             hint="Only a node that still uses the signing key can withdraw the report.",
@@ -181,7 +187,7 @@ def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalAnswer:
         if adverse.header.kind == "revocation" and adverse.header.key == own_key
     ]
     if revocations:
-        return WithdrawalAnswer(revocation=min(revocations).hex(), record=report.id.hex())
+        return WithdrawalResponse(revocation=min(revocations).hex(), record=report.id.hex())
     record = _revocation(core, report, "verification_withdrawn")
     core.publish([record])
-    return WithdrawalAnswer(revocation=record.id.hex(), record=report.id.hex())
+    return WithdrawalResponse(revocation=record.id.hex(), record=report.id.hex())

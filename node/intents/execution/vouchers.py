@@ -9,22 +9,24 @@ from collections.abc import Iterable
 from typing import Literal
 
 from comity.attestation.state_machines.voucher_signing import decline_of, word_on
-from comity.node.access_checks.authorization import Cleared, NotCleared, clear
-from comity.node.access_checks.request import Request
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
+from comity.node.access_checks.request import AccessRequest
 from comity.node.core.core import CoalitionCore
-from comity.protocol.bodies.execution import Actuation
-from comity.protocol.decision_inputs.vouchers import ToVouch, VoucherStatement
-from comity.protocol.exchange.frames import AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.decision_inputs.vouchers import VoucherCandidate, VoucherStatement
+from comity.protocol.exchange.frames import DeclineFrame, RecordsFrame, VoucherRequestFrame
 
 
-def voucher_request(core: CoalitionCore, crossings: Iterable[ToVouch]) -> Request[Literal["voucher"]]:
+def voucher_request(
+    core: CoalitionCore, crossings: Iterable[VoucherCandidate]
+) -> AccessRequest[Literal["voucher"]]:
     versions = core.holdings.get_all(
-        (version_id for crossing in crossings for version_id in crossing.versions), Actuation
+        (version_id for crossing in crossings for version_id in crossing.versions), MaterializationRecord
     )
-    return Request("voucher", core, [(core, version) for version in versions])
+    return AccessRequest("voucher", core, [(core, version) for version in versions])
 
 
-def for_carrier(core: CoalitionCore, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
+def for_carrier(core: CoalitionCore, request: VoucherRequestFrame) -> RecordsFrame | DeclineFrame:
     """The member's word, or why it gives none. The carrier learns no reason from another coalition.
 
     The statement must be of this epoch, end within `VOUCHER_S`, and name exactly these crossings. Their owners must
@@ -35,14 +37,14 @@ def for_carrier(core: CoalitionCore, request: AskVoucherFrame) -> RecordsFrame |
         return decline
     try:
         return _sign_word(clear(voucher_request(core, request.crossings)), request.statement)
-    except NotCleared as refusal:
+    except AccessDeniedError as refusal:
         if refusal.code == "store_set_back":
             return DeclineFrame(refusal.code)
         return DeclineFrame("not_vouched", "this member's node is withholding the data")
 
 
 def _sign_word(
-    cleared: Cleared[Literal["voucher"]], statement: VoucherStatement
+    cleared: AccessGrant[Literal["voucher"]], statement: VoucherStatement
 ) -> RecordsFrame | DeclineFrame:
     """Sign this member's word. It is stored too, so the log shows what this organization has vouched for."""
     core = cleared.request.core

@@ -21,7 +21,7 @@ import structlog
 
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.invalidation import out_of_date, taken_back
-from comity.node.access_checks.request import HeldVersion
+from comity.node.access_checks.request import CoalitionVersion
 from comity.node.client.permit_values import LISTED_BYTES
 from comity.node.client.problems import id_in_form
 from comity.node.clock import DAY_S
@@ -33,10 +33,10 @@ from comity.node.derived_state.versions import run_behind, with_twins, work_on
 from comity.node.intents.drafting.deciding_coalitions import newest_version
 from comity.node.intents.drafting.filter_lists import list_obligations
 from comity.node.node_dir import subject_indexes
-from comity.node.node_dir.node_directory import Home
-from comity.node.store.rows import FiledRecord, in_pages
-from comity.protocol.bodies.contradictions import Slot
-from comity.protocol.bodies.execution import Actuation, Start
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.store.rows import RecordRow, in_pages
+from comity.protocol.bodies.contradictions import VersionSlot
+from comity.protocol.bodies.execution import MaterializationRecord, Start
 from comity.protocol.bodies.governance import OwnerPolicy, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.extracts import source_of
@@ -57,7 +57,7 @@ READ_TOGETHER: Final = 200
 class _ListVersion:
     """A version of a list. `content` is None if no digest binds it."""
 
-    slot: Slot
+    slot: VersionSlot
     at: int
     realm: str
     index: bytes
@@ -70,7 +70,7 @@ class _ListVersion:
 
 
 @dataclass(frozen=True, slots=True)
-class _Filtered:
+class _FilteredOutput:
     """A version, or an agent's extract, to which a list was applied. `days` is the period of its permit."""
 
     core: CoalitionCore
@@ -87,14 +87,14 @@ class _ListUse(NamedTuple):
     realm: str
 
 
-class _Change(NamedTuple):
+class _ListChange(NamedTuple):
     old_index: bytes
     new_index: bytes
     code: str
 
 
 @dataclass(slots=True)
-class _Progress:
+class _ScanProgress:
     """The records that a node has read so far.
 
     Attributes:
@@ -110,17 +110,17 @@ class _Progress:
         default_factory=lambda: defaultdict(set)
     )
     regained: set[tuple[str, bytes]] = field(default_factory=set[tuple[str, bytes]])
-    filtered: defaultdict[_ListUse, set[_Filtered]] = field(default_factory=lambda: defaultdict(set))
+    filtered: defaultdict[_ListUse, set[_FilteredOutput]] = field(default_factory=lambda: defaultdict(set))
     began: dict[_ListUse, tuple[bytes, int | None]] = field(
         default_factory=dict[_ListUse, tuple[bytes, int | None]]
     )
-    excludes: dict[_Change, bool] = field(default_factory=dict[_Change, bool])
+    excludes: dict[_ListChange, bool] = field(default_factory=dict[_ListChange, bool])
 
 
-_PROGRESS: Final = WeakKeyDictionary[object, _Progress]()
+_PROGRESS: Final = WeakKeyDictionary[object, _ScanProgress]()
 
 
-def index_salts(core: CoalitionCore, home: Home, start: str, partition: str) -> list[str]:
+def index_salts(core: CoalitionCore, home: NodeDirectory, start: str, partition: str) -> list[str]:
     """The salts that the index of a new version may have. A list keeps that of its last version, which comes first."""
     start_id, salts = id_in_form(start, "start"), [subject_indexes.salt_of(start, partition)]
     started = None if partition else core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
@@ -149,7 +149,7 @@ def _lists_in_rules(text: str) -> frozenset[str]:
     return frozenset(str(term.parameters.get("list")) for term in terms if term.code in LISTS)
 
 
-def end_periods(core: CoalitionCore, home: Home) -> Iterator[bool | None]:
+def end_periods(core: CoalitionCore, home: NodeDirectory) -> Iterator[bool | None]:
     """Mark own versions out of date if the list that filtered them has excluded somebody since, and the period is over.
 
     Does nothing if the node's disk was set back. Yields None so that other work gets its turn, and True at the end.
@@ -158,10 +158,10 @@ def end_periods(core: CoalitionCore, home: Home) -> Iterator[bool | None]:
     """
     names = () if core.is_set_back else sorted(_lists_named(core, PERIOD))
     revocations = sum(coalition.holdings.state.count("revocation") for coalition in core.coalitions)
-    progress = _PROGRESS.setdefault(core.coalitions, _Progress())
+    progress = _PROGRESS.setdefault(core.coalitions, _ScanProgress())
     if progress.revocations != revocations:
         # A report may have been withdrawn, although the list still excludes somebody.
-        progress = _PROGRESS[core.coalitions] = _Progress(
+        progress = _PROGRESS[core.coalitions] = _ScanProgress(
             revocations, began=progress.began, excludes=progress.excludes
         )
     for asset in names:
@@ -178,13 +178,13 @@ def end_periods(core: CoalitionCore, home: Home) -> Iterator[bool | None]:
 
 def _versions_of(core: CoalitionCore, asset: str) -> Generator[None, None, list[_ListVersion]]:
     """The versions of an own list in all coalitions, the oldest first."""
-    by_slot: dict[Slot, _ListVersion] = {}
+    by_slot: dict[VersionSlot, _ListVersion] = {}
     for coalition in core.coalitions:
         for page in in_pages(partial(coalition.store.versions, coalition.coalition, asset), READ_TOGETHER):
             for row in page:
                 if row.member != core.identity.member:
                     continue
-                version, header = row.read(Actuation), row.read_header()
+                version, header = row.read(MaterializationRecord), row.read_header()
                 if version is None or header is None:
                     continue
                 if version.subjects and not version.partition:
@@ -197,7 +197,9 @@ def _versions_of(core: CoalitionCore, asset: str) -> Generator[None, None, list[
     return [by_slot[slot] for slot in sorted(by_slot)]
 
 
-def _read_filtered(core: CoalitionCore, progress: _Progress, list_version: _ListVersion) -> Iterator[None]:
+def _read_filtered(
+    core: CoalitionCore, progress: _ScanProgress, list_version: _ListVersion
+) -> Iterator[None]:
     """Note the new records that name a version of a list as an input, also across a crossing."""
     for coalition in core.coalitions:
         used = (
@@ -214,22 +216,22 @@ def _read_filtered(core: CoalitionCore, progress: _Progress, list_version: _List
 
 
 def _add_filtered(
-    core: CoalitionCore, progress: _Progress, list_version: _ListVersion, row: FiledRecord
+    core: CoalitionCore, progress: _ScanProgress, list_version: _ListVersion, row: RecordRow
 ) -> None:
     """Note a record to which the list was applied, if it is an own extract or an own version that is still in date."""
     if (row.kind, row.member) != ("actuation", core.identity.member):
         return
-    version, header = row.read(Actuation), row.read_header()
+    version, header = row.read(MaterializationRecord), row.read_header()
     if version is None or header is None or header.governance is None:
         return
     if _is_extract(version) or (header.outcome == "promoted" and not _is_out_of_date(core, row.id)):
         for term in _obligations_with_list(core, header.governance.restrictions, list_version):
             days = period_of(term.code, term.parameters)
             use = _ListUse(list_version, term.code, header.realm)
-            progress.filtered[use].add(_Filtered(core, row.id, version.asset, days))
+            progress.filtered[use].add(_FilteredOutput(core, row.id, version.asset, days))
 
 
-def _is_extract(version: Actuation) -> bool:
+def _is_extract(version: MaterializationRecord) -> bool:
     return bool(source_of(version.asset)) or version.content.media_type == EXTRACT_TYPE
 
 
@@ -251,7 +253,7 @@ def _obligations_in_force(core: CoalitionCore, asset: str, list_version: _ListVe
     )
 
 
-def _add_regained(core: CoalitionCore, progress: _Progress, versions: Sequence[_ListVersion]) -> None:
+def _add_regained(core: CoalitionCore, progress: _ScanProgress, versions: Sequence[_ListVersion]) -> None:
     """Note the versions between a backup and its restore that partners have sent back. The list that they read is lost.
 
     They count as made under the list of the backup, if a rule in force can apply to their asset.
@@ -267,7 +269,7 @@ def _add_regained(core: CoalitionCore, progress: _Progress, versions: Sequence[_
             promoted = (record for record in page if record.header.outcome == "promoted")
             lost = (record for record in promoted if not restore.predates(record))
             unread = (record.id for record in lost if (asset, record.id) not in progress.regained)
-            for version in coalition.holdings.get_all(unread, Actuation):
+            for version in coalition.holdings.get_all(unread, MaterializationRecord):
                 progress.regained.add((asset, version.id))
                 latest = min(version.header.at, restore.backup)
                 list_version = next(
@@ -275,11 +277,13 @@ def _add_regained(core: CoalitionCore, progress: _Progress, versions: Sequence[_
                 )
                 for term in _obligations_in_force(core, version.body.asset, list_version):
                     use = _ListUse(list_version, term.code, version.header.realm)
-                    progress.filtered[use].add(_Filtered(coalition, version.id, version.body.asset, None))
+                    progress.filtered[use].add(
+                        _FilteredOutput(coalition, version.id, version.body.asset, None)
+                    )
 
 
 def _end_periods_of_list(
-    core: CoalitionCore, home: Home, progress: _Progress, versions: Sequence[_ListVersion]
+    core: CoalitionCore, home: NodeDirectory, progress: _ScanProgress, versions: Sequence[_ListVersion]
 ) -> Iterator[None]:
     """Fail the versions under one list whose period has ended. `versions` are those of the list, the oldest first.
 
@@ -296,7 +300,7 @@ def _end_periods_of_list(
         lengths = [period_of(code, term.parameters) for term in terms if term.code == code]
         return None if None in lengths or not lengths else max(days or 0 for days in lengths)
 
-    def periods_of(outputs: Iterable[_Filtered], code: str) -> Iterator[tuple[_Filtered, int]]:
+    def periods_of(outputs: Iterable[_FilteredOutput], code: str) -> Iterator[tuple[_FilteredOutput, int]]:
         for output in outputs:
             lengths = [days for days in (output.days, days_in_force(output.asset, code)) if days is not None]
             if lengths:
@@ -335,7 +339,7 @@ def _end_periods_of_list(
 
 
 def _since_last_exclusion(
-    home: Home, progress: _Progress, versions: Iterable[_ListVersion], code: str
+    home: NodeDirectory, progress: _ScanProgress, versions: Iterable[_ListVersion], code: str
 ) -> Generator[None, None, set[_ListVersion]]:
     """The versions of a list after which no change has excluded anybody. Each change is compared only once.
 
@@ -344,7 +348,7 @@ def _since_last_exclusion(
     history = list(versions)
     for place in range(len(history) - 1, 0, -1):
         old, new = history[place - 1], history[place]
-        change = _Change(old.index, new.index, code)
+        change = _ListChange(old.index, new.index, code)
         if change not in progress.excludes:
             progress.excludes[change] = _newly_excluded(home, old, new, code) != set()
             yield
@@ -359,7 +363,7 @@ def _is_taken_back(core: CoalitionCore, version_id: bytes) -> bool:
 
 
 def _period_start(
-    home: Home, list_version: _ListVersion, later: Sequence[_ListVersion], code: str
+    home: NodeDirectory, list_version: _ListVersion, later: Sequence[_ListVersion], code: str
 ) -> Generator[None, None, int | None]:
     """When a list first excluded somebody whom one version admitted, and whom the newest still excludes.
 
@@ -382,7 +386,9 @@ def _period_start(
     return None
 
 
-def _newly_excluded(home: Home, old: _ListVersion, new: _ListVersion, code: str) -> set[bytes] | None:
+def _newly_excluded(
+    home: NodeDirectory, old: _ListVersion, new: _ListVersion, code: str
+) -> set[bytes] | None:
     """The hashes of the people whom `new` adds to a deny list or removes from an allow list; None if unknown."""
     if old.index == new.index:
         return set()
@@ -404,9 +410,9 @@ def _split_hashes(hashes: bytes) -> set[bytes]:
     return {hashes[at : at + LISTED_BYTES] for at in range(0, len(hashes), LISTED_BYTES)}
 
 
-def _mark_out_of_date(ended: Iterable[_Filtered]) -> None:
+def _mark_out_of_date(ended: Iterable[_FilteredOutput]) -> None:
     """Publish a failed verification of some versions, in each coalition that has a record of them."""
-    due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[Actuation]]] = defaultdict(dict)
+    due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[MaterializationRecord]]] = defaultdict(dict)
     for filtered in ended:
         for holder, version in _versions_affected(filtered):
             for coalition, twin in with_twins(holder, version):
@@ -418,17 +424,17 @@ def _mark_out_of_date(ended: Iterable[_Filtered]) -> None:
             log.warning("version_out_of_date", asset=version.body.asset, actuation=version.id.hex())
 
 
-def _is_in_use(filtered: _Filtered) -> bool:
+def _is_in_use(filtered: _FilteredOutput) -> bool:
     """Whether an agent may still make a version from an extract: its request is open, and under a day old."""
     core, requests = filtered.core, filtered.core.coalitions.agent_requests
-    extract = core.holdings.get(filtered.id, Actuation) if source_of(filtered.asset) else None
+    extract = core.holdings.get(filtered.id, MaterializationRecord) if source_of(filtered.asset) else None
     request = requests.get(run_behind(core, extract.body).run) if extract and requests else None
     return request is not None and request.outcome == "begun" and core.clock.now() < request.at + DAY_S
 
 
-def _versions_affected(filtered: _Filtered) -> Iterator[HeldVersion]:
+def _versions_affected(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
     """The version itself, or the version that an agent or a site has made from an extract."""
-    core, version = filtered.core, filtered.core.holdings.get(filtered.id, Actuation)
+    core, version = filtered.core, filtered.core.holdings.get(filtered.id, MaterializationRecord)
     if version is None:
         return
     if not _is_extract(version.body):
@@ -443,7 +449,9 @@ def _versions_affected(filtered: _Filtered) -> Iterator[HeldVersion]:
     for coalition in core.coalitions:
         if request is None:
             intents = coalition.store.asking(coalition.coalition, run=run, member=version.member)
-            results = only(Actuation, (record for intent in intents for record in work_on(coalition, intent)))
+            results = only(
+                MaterializationRecord, (record for intent in intents for record in work_on(coalition, intent))
+            )
         else:
-            results = coalition.holdings.get_all([bytes.fromhex(request.version)], Actuation)
+            results = coalition.holdings.get_all([bytes.fromhex(request.version)], MaterializationRecord)
         yield from ((coalition, result) for result in results if result.header.outcome == "promoted")

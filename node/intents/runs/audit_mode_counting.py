@@ -16,19 +16,19 @@ from typing import Final
 import msgspec
 
 from comity.attestation.evaluation.claims import columns_within
-from comity.attestation.evaluation.evaluation_context import Case, Fault
+from comity.attestation.evaluation.evaluation_context import EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.evaluation.inherited_classes import labels_of
 from comity.node.client.column_schemas import ContactColumns
-from comity.node.client.problems import Refused, format_clause
-from comity.node.client.step_schemas import StepForm, TermForm
+from comity.node.client.problems import RequestRefusedError, format_clause
+from comity.node.client.step_schemas import CodedReason, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import asset_id
 from comity.node.derived_state.audit_mode_outcomes import (
     ALIVE,
     GAP,
     UNGOVERNED,
-    Seen,
+    AuditModeOutcome,
     policy_in_force,
     seen_in,
     state_foreseen,
@@ -40,15 +40,15 @@ from comity.node.intents.deciding.explanations import (
     reach_of,
     supposed_case,
 )
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.drafts import assets_made, is_governed
 from comity.node.intents.drafting.input_hints import input_hint
 from comity.node.intents.runs.launches import WAITING
 from comity.node.messages.coded_reasons import cause_form, need_form, obligation_form
 from comity.node.messages.reason_text import with_counting
-from comity.node.store.rows import Observation
-from comity.protocol.bodies.execution import ClassJudgement, ItemClass
-from comity.protocol.bodies.outcome import Mode, Outcome, union
+from comity.node.store.rows import ObservationRow
+from comity.protocol.bodies.execution import GroupEvaluation, PartitionGroup
+from comity.protocol.bodies.outcome import Outcome, OutcomeKind, union
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.encoding import encode
@@ -80,7 +80,7 @@ class AuditModeCounter:
         self._counted: OrderedDict[tuple[str, ...], None] = OrderedDict()
 
     def note(
-        self, core: CoalitionCore, form: StepForm, defaults: Defaults, reachable: Collection[str]
+        self, core: CoalitionCore, form: StepRequest, defaults: StepDefaults, reachable: Collection[str]
     ) -> None:
         """Judge a step in audit mode, and note its outcomes.
 
@@ -96,7 +96,7 @@ class AuditModeCounter:
                 asset_id(core, out.asset): (out.columns or [])[:COLUMNS_KEPT_MAX] for out in form.outputs
             }
             by_asset = {
-                asset: [Seen(UNGOVERNED, TermForm(""), unclassed=declared[asset])]
+                asset: [AuditModeOutcome(UNGOVERNED, CodedReason(""), unclassed=declared[asset])]
                 for asset in _output_assets(core, form)
             }
         now, noted, policy = core.clock.now(), core.clock.seconds(), policy_in_force(core)
@@ -125,7 +125,7 @@ class AuditModeCounter:
                         newest_run=run_digest,
                     )
                     state = msgspec.json.encode(counted)
-                    core.store.save_observation(Observation(asset, seen.reason, state, now))
+                    core.store.save_observation(ObservationRow(asset, seen.reason, state, now))
 
     def _remember_if_new(self, *key: str) -> bool:
         """Whether a reason is new in a run. The retries of a step, and the ops of a graph, find the same again."""
@@ -145,7 +145,7 @@ def note_contact_columns(core: CoalitionCore, form: ContactColumns) -> ContactCo
             seen = seen_in(row)
             contacts = dict(islice({**seen.contacts, **form.columns}.items(), COLUMNS_KEPT_MAX))
             state = msgspec.json.encode(msgspec.structs.replace(seen, contacts=contacts))
-            coalition.store.save_observation(Observation(row.asset, row.reason, state, row.updated))
+            coalition.store.save_observation(ObservationRow(row.asset, row.reason, state, row.updated))
     return form
 
 
@@ -165,18 +165,18 @@ def _note_time(core: CoalitionCore, now: int) -> None:
     """Note that steps are seen now, and the time before in which none could be seen."""
     last = next((row.updated for row in core.store.observations("") if row.reason == ALIVE), now)
     if now - last > GAP_S:
-        core.store.save_observation(Observation("", f"{GAP} {last}", b"", now))
-    core.store.save_observation(Observation("", ALIVE, b"", now))
+        core.store.save_observation(ObservationRow("", f"{GAP} {last}", b"", now))
+    core.store.save_observation(ObservationRow("", ALIVE, b"", now))
 
 
-def _output_assets(core: CoalitionCore, form: StepForm) -> list[str]:
+def _output_assets(core: CoalitionCore, form: StepRequest) -> list[str]:
     """The assets that a step makes, by their whole ids. Those that no record could name are left out."""
     return sorted({name for name in assets_made(core, form).values() if len(name) <= NAME_BYTES_MAX})
 
 
 def _reasons_by_asset(
-    core: CoalitionCore, form: StepForm, defaults: Defaults, reachable: frozenset[str]
-) -> dict[str, list[Seen]]:
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, reachable: frozenset[str]
+) -> dict[str, list[AuditModeOutcome]]:
     """By asset that a step makes: the reasons why it would not simply have been made, or that there are none."""
     read = {asset_id(core, entry.asset) for entry in form.inputs}
     observed = {name: state for name in read if (state := state_foreseen(core, name)) is not None}
@@ -184,20 +184,20 @@ def _reasons_by_asset(
     missing = missing_partitions(core, replace(form, inputs=others))
     supposed = {**dict.fromkeys(missing), **observed}
     common = [_missing_input_reason(core, form, *min(missing.items()))] if missing else []
-    judged: dict[str, list[Seen]] = {}
+    judged: dict[str, list[AuditModeOutcome]] = {}
     try:
         judged = _judge_assets(core, form, defaults, reachable, supposed, common)
         kept = [replace(output, reversible=True, isolates=True) for output in form.outputs]
         if kept != form.outputs and any(seen.cause.code for reasons in judged.values() for seen in reasons):
-            with contextlib.suppress(Refused):
+            with contextlib.suppress(RequestRefusedError):
                 other = _judge_assets(
                     core, replace(form, outputs=kept), defaults, reachable, supposed, common
                 )
                 judged = {asset: _with_advice(reasons, other[asset]) for asset, reasons in judged.items()}
-    except Refused as exc:
+    except RequestRefusedError as exc:
         outcome = "defer" if exc.code in WAITING else "refuse"
-        cause = TermForm(exc.code, message=format_clause(exc.message)[:WORDS_MAX])
-        common.append(Seen(outcome, cause, hint=exc.hint[:WORDS_MAX]))
+        cause = CodedReason(exc.code, message=format_clause(exc.message)[:WORDS_MAX])
+        common.append(AuditModeOutcome(outcome, cause, hint=exc.hint[:WORDS_MAX]))
     inputs = sorted(observed)[:INPUTS_KEPT_MAX]
     in_own_store = {asset_id(core, output.asset) for output in form.outputs if not output.isolates}
     made_from = {name: _outputs_derived_from(core, form, name) for name in inputs}
@@ -215,7 +215,7 @@ def _reasons_by_asset(
     }
 
 
-def _outputs_derived_from(core: CoalitionCore, form: StepForm, name: str) -> set[str]:
+def _outputs_derived_from(core: CoalitionCore, form: StepRequest, name: str) -> set[str]:
     """The assets of a step that are made from an input, also through other assets of the step."""
     readers: defaultdict[str, set[str]] = defaultdict(set)
     for output in form.outputs:
@@ -230,21 +230,25 @@ def _outputs_derived_from(core: CoalitionCore, form: StepForm, name: str) -> set
     return derived
 
 
-def _missing_input_reason(core: CoalitionCore, form: StepForm, asset: str, partitions: list[str]) -> Seen:
+def _missing_input_reason(
+    core: CoalitionCore, form: StepRequest, asset: str, partitions: list[str]
+) -> AuditModeOutcome:
     """The reason that an input has no lineage, and was not made in audit mode either."""
     first, count = partitions[0], len(partitions)
     slots = f"{asset}@{first}" if first else asset
     message = f"{slots} has no lineage"
     if count > 1:
         message = f"{count} partitions of {asset}, such as {first}, have no lineage"
-    cause = TermForm("input_without_lineage", {"asset": asset, "partition": first}, message=message)
+    cause = CodedReason("input_without_lineage", {"asset": asset, "partition": first}, message=message)
     if core.holdings.epoch.writer_of(asset) == core.identity.member:
-        return Seen("defer", cause)
+        return AuditModeOutcome("defer", cause)
     realm = realm_foreseen(core, form.credential, form.ticket)
-    return Seen("defer", cause, hint=input_hint(core, asset, realm))
+    return AuditModeOutcome("defer", cause, hint=input_hint(core, asset, realm))
 
 
-def _with_advice(reasons: list[Seen], in_versions: list[Seen]) -> list[Seen]:
+def _with_advice(
+    reasons: list[AuditModeOutcome], in_versions: list[AuditModeOutcome]
+) -> list[AuditModeOutcome]:
     """The reasons against an asset, with advice for each that a store of versions would solve."""
     left = {seen.reason for seen in in_versions}
     return [seen if seen.reason in left else msgspec.structs.replace(seen, hint=_STORE) for seen in reasons]
@@ -252,24 +256,24 @@ def _with_advice(reasons: list[Seen], in_versions: list[Seen]) -> list[Seen]:
 
 def _judge_assets(
     core: CoalitionCore,
-    form: StepForm,
-    defaults: Defaults,
+    form: StepRequest,
+    defaults: StepDefaults,
     reachable: frozenset[str],
     supposed: Mapping[str, GovernanceState | None],
-    common: Sequence[Seen],
-) -> dict[str, list[Seen]]:
+    common: Sequence[AuditModeOutcome],
+) -> dict[str, list[AuditModeOutcome]]:
     """This node's own judgement on each asset of a step, and the reasons that all have in common.
 
     Other members may judge otherwise.
     """
     case, chosen = supposed_case(core, form, defaults, supposed)
     judgement = judge(case)
-    if isinstance(judgement, Fault):
-        fault = Seen("defer", TermForm(judgement.code, message=judgement.detail))
+    if isinstance(judgement, EvaluationFault):
+        fault = AuditModeOutcome("defer", CodedReason(judgement.code, message=judgement.detail))
         return {group.asset: [fault, *common] for group in case.intent.body.classes}
     reach = reach_of(core, judgement, reachable)
     common = [
-        *(Seen(reach.outcome or "defer", cause, list(reach.needs)) for cause in reach.causes),
+        *(AuditModeOutcome(reach.outcome or "defer", cause, list(reach.needs)) for cause in reach.causes),
         *common,
     ]
     if chosen.way != "staged":
@@ -277,15 +281,17 @@ def _judge_assets(
             f"its purpose uses the execution mode {chosen.way}, so the result would not be visible to the"
             " asset's readers"
         )
-        common.append(Seen("restrict", TermForm("kept_apart", {"way": chosen.way}, message=message)))
+        common.append(
+            AuditModeOutcome("restrict", CodedReason("kept_apart", {"way": chosen.way}, message=message))
+        )
     reads_governed = is_governed(core, replace(form, outputs=[]))
-    by_asset: dict[str, list[Seen]] = {}
+    by_asset: dict[str, list[AuditModeOutcome]] = {}
     for group, judged_class in zip(case.intent.body.classes, judgement.classes, strict=True):
         restrictions = union(judged_class.state.restrictions, judged_class.outcome.obligations)
         state = encode(msgspec.structs.replace(judged_class.state, restrictions=restrictions))
         covered = reads_governed or case.governance.governs(group.asset)
         reasons = [*_reasons(core, case, group, judged_class.outcome), *common] or [
-            Seen("execute" if covered else UNGOVERNED, TermForm(""))
+            AuditModeOutcome("execute" if covered else UNGOVERNED, CodedReason(""))
         ]
         unclassed = _unclassed(case, group, judged_class)
         by_asset[group.asset] = [
@@ -294,7 +300,7 @@ def _judge_assets(
     return by_asset
 
 
-def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str]:
+def _unclassed(case: EvaluationContext, group: PartitionGroup, judged: GroupEvaluation) -> list[str]:
     """The columns of an output that would be written and have no class. Empty if it is refused or deferred."""
     listed = {column.name for rule in case.governance.rules_for(group.asset) for column in rule.columns}
     kept = columns_within(judged.outcome.extent, group.columns)
@@ -303,19 +309,21 @@ def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str
     return unclassed[:COLUMNS_KEPT_MAX]
 
 
-def _reasons(core: CoalitionCore, case: Case, group: ItemClass, class_outcome: Outcome) -> Iterator[Seen]:
-    if class_outcome.mode is Mode.EXECUTE:
+def _reasons(
+    core: CoalitionCore, case: EvaluationContext, group: PartitionGroup, class_outcome: Outcome
+) -> Iterator[AuditModeOutcome]:
+    if class_outcome.mode is OutcomeKind.EXECUTE:
         return
     needs = [need_form(need) for need in class_outcome.needs]
     sentences = core.sentences()
     for mode, cause in causes_by_mode(core, class_outcome.causes):
         # A rule that restricts goes on doing so when nothing else stops the step.
-        outcome = class_outcome.mode if mode is Mode.EXECUTE else mode
-        yield Seen(outcome.value, cause_form(cause, sentences), needs)
+        outcome = class_outcome.mode if mode is OutcomeKind.EXECUTE else mode
+        yield AuditModeOutcome(outcome.value, cause_form(cause, sentences), needs)
     if not class_outcome.causes:
-        yield Seen(class_outcome.mode.value, TermForm(class_outcome.mode), needs)
+        yield AuditModeOutcome(class_outcome.mode.value, CodedReason(class_outcome.mode), needs)
     doubts = counting_warnings(case, group, class_outcome.obligations)
     for number, obligation in enumerate(class_outcome.obligations):
         term = obligation_form(obligation)
         message = "; ".join((with_counting(term), *(doubts if not number else ())))
-        yield Seen(Mode.RESTRICT.value, replace(term, message=message))
+        yield AuditModeOutcome(OutcomeKind.RESTRICT.value, replace(term, message=message))

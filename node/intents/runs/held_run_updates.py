@@ -15,8 +15,8 @@ from typing import Final
 import msgspec
 
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.node.client.launch_schemas import EndedRunAnswer, LaunchedStep, LaunchForm, RunStanding
-from comity.node.client.step_schemas import StepAnswer, StepForm, TermForm
+from comity.node.client.launch_schemas import AbandonRunResponse, HeldRunStatus, LaunchRequest, LaunchStepSpec
+from comity.node.client.step_schemas import CodedReason, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import is_overtaken
@@ -57,7 +57,7 @@ PARTITIONS_LISTED_MAX: Final = 8
 
 
 def remember(
-    core: CoalitionCore, form: LaunchForm, answers: Iterable[tuple[LaunchedStep, StepAnswer]]
+    core: CoalitionCore, form: LaunchRequest, answers: Iterable[tuple[LaunchStepSpec, StepResponse]]
 ) -> str:
     """Remember what a run waits for if it is held from now on, and forget a run that goes on.
 
@@ -110,7 +110,7 @@ def remember(
 
 
 def _waits_for_the_same(
-    core: CoalitionCore, form: LaunchForm, same: bytes, since: int, known: HeldRun | None
+    core: CoalitionCore, form: LaunchRequest, same: bytes, since: int, known: HeldRun | None
 ) -> str:
     """The run that waits for the same and did so first; empty if there is none."""
     heard = core.clock.now() - UNHEARD_S_MAX
@@ -122,7 +122,7 @@ def _waits_for_the_same(
     return ""
 
 
-def end(core: CoalitionCore, run: str) -> EndedRunAnswer:
+def end(core: CoalitionCore, run: str) -> AbandonRunResponse:
     """Forget a held run that will not go on. Its undecided intents are withdrawn, unless another run waits for them.
 
     If another held run waits for an intent, the intent belongs to that run from now on. It is withdrawn when the last
@@ -131,9 +131,9 @@ def end(core: CoalitionCore, run: str) -> EndedRunAnswer:
     """
     held = held_run(core, run)
     if held is None:
-        return EndedRunAnswer([])
+        return AbandonRunResponse([])
     store_of_runs(core).forget_run(run)
-    return EndedRunAnswer(withdraw_unwanted(core, held.wanted_by, _intents(held.steps)))
+    return AbandonRunResponse(withdraw_unwanted(core, held.wanted_by, _intents(held.steps)))
 
 
 def remember_ticket(core: CoalitionCore, held: HeldRun, ticket: SignedRecord) -> None:
@@ -203,7 +203,7 @@ def withdraw_overtaken(core: CoalitionCore) -> list[bytes]:
     return withdrawn
 
 
-def _waiting_digest(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnswer]]) -> bytes:
+def _waiting_digest(form: LaunchRequest, answers: list[tuple[LaunchStepSpec, StepResponse]]) -> bytes:
     """Equal for runs that wait for the same: equal slots, code, configuration, inputs and authority.
 
     The intents contain the versions of the inputs. If a step has no intent, there is no version to compare yet.
@@ -217,7 +217,7 @@ def _waiting_digest(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnsw
     return sha256(msgspec.json.encode([whose, sorted(units), sorted(read), sorted(waits)]))
 
 
-def _held_step(core: CoalitionCore, unit: LaunchedStep, answer: StepAnswer, realm: str) -> HeldStep:
+def _held_step(core: CoalitionCore, unit: LaunchStepSpec, answer: StepResponse, realm: str) -> HeldStep:
     if answer.intent:
         return HeldStep(unit.step, answer.intent)
     slots: dict[str, list[str]] = {}
@@ -237,7 +237,7 @@ def _held_step(core: CoalitionCore, unit: LaunchedStep, answer: StepAnswer, real
 # Standing
 
 
-def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
+def standing_of(core: CoalitionCore, run: str) -> HeldRunStatus | None:
     """The standing of a held run; None if nothing is remembered of the run.
 
     It is `ready` to ask again if it got a ticket or an input, an intent is overtaken, or a step is in audit mode.
@@ -250,25 +250,25 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
         store_of_runs(core).save_run(replace(row, updated=now))
     held = decode_held_run(row)
     if held.ticket:
-        return RunStanding(run, "ready", ticket=held.ticket)
+        return HeldRunStatus(run, "ready", ticket=held.ticket)
     if any(_is_lost(core, step) for step in held.steps):
-        return RunStanding(run, "unknown")
+        return HeldRunStatus(run, "unknown")
     steps = {
         step.step: at_launch(core, _answer_to(core, step), has_device=held.has_device) for step in held.steps
     }
     if any(WITHDRAWN in reply.causes for reply in steps.values()):
-        return RunStanding(run, "withdrawn", steps)
+        return HeldRunStatus(run, "withdrawn", steps)
     for step in held.steps:
         if _has_new_input(core, step) or _is_overtaken(core, step) or _is_in_audit_mode(core, step):
-            return RunStanding(run, "ready", steps)
+            return HeldRunStatus(run, "ready", steps)
     waits = any(reply.outcome in UNSETTLED for reply in steps.values())
-    return RunStanding(run, "waits" if waits else "decided", steps)
+    return HeldRunStatus(run, "waits" if waits else "decided", steps)
 
 
-def at_launch(core: CoalitionCore, answer: StepAnswer, *, has_device: bool) -> StepAnswer:
+def at_launch(core: CoalitionCore, answer: StepResponse, *, has_device: bool) -> StepResponse:
     """The answer to a step before its run is launched. A run is not held for evidence that only its steps can give."""
 
-    def step_can_meet(need: TermForm) -> bool:
+    def step_can_meet(need: CodedReason) -> bool:
         if need.code == "fresh":
             return any(map(is_challenged, core.coalitions))
         return has_device and (need.code == "tier" or need.parameters.get("type") == "trust")
@@ -292,12 +292,12 @@ def _untracked(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore,
     return [(holder, own) for holder, own in _linked(core, step) if holder.requester.tracked(own) is None]
 
 
-def _answer_to(core: CoalitionCore, step: HeldStep) -> StepAnswer:
+def _answer_to(core: CoalitionCore, step: HeldStep) -> StepResponse:
     if not step.intent:
-        return StepAnswer(intent="", outcome="defer", causes=step.causes, needs=step.causes)
+        return StepResponse(intent="", outcome="defer", causes=step.causes, needs=step.causes)
     if _untracked(core, step):
         # It was withdrawn in a process before this one.
-        return StepAnswer(intent=step.intent, outcome="refuse", causes=[WITHDRAWN])
+        return StepResponse(intent=step.intent, outcome="refuse", causes=[WITHDRAWN])
     return answer(core, bytes.fromhex(step.intent))
 
 
@@ -323,7 +323,7 @@ def _is_in_audit_mode(core: CoalitionCore, step: HeldStep) -> bool:
     return bool(outputs) and all(map(core.read_audit_mode().covers, outputs))
 
 
-def withdraw_replaced(core: CoalitionCore, form: StepForm, intent: str) -> None:
+def withdraw_replaced(core: CoalitionCore, form: StepRequest, intent: str) -> None:
     """Withdraw the undecided intents that a step of a run had before it was answered with an intent.
 
     Otherwise people would approve a request for which nobody waits. An intent that a held run waits for stays.

@@ -15,20 +15,20 @@ from typing import Final
 from comity.node.client.launch_schemas import (
     LAUNCHED_LATER_MAX,
     LAUNCHED_STEPS_MAX,
-    LaunchedStep,
-    LaunchForm,
-    RunStanding,
+    HeldRunStatus,
+    LaunchRequest,
+    LaunchStepSpec,
 )
-from comity.node.client.problems import Refused, format_clause
-from comity.node.client.step_schemas import ExplainAnswer, StepAnswer, StepForm, TermForm
+from comity.node.client.problems import RequestRefusedError, format_clause
+from comity.node.client.step_schemas import CodedReason, ExplainResponse, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.evidence import has_device
 from comity.node.derived_state.step_responses import PERMITTED, UNGOVERNED, UNSETTLED
 from comity.node.intents.deciding.decisions import answer, submit
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, drafted, is_step_in_audit_mode
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
-from comity.node.intents.drafting.drafts import Draft, case_of
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
+from comity.node.intents.drafting.drafts import IntentDraft, case_of
 from comity.node.intents.runs import held_run_updates
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.serialization.encoding import pack
@@ -56,7 +56,7 @@ example, the automation's credential ended overnight, or its successor is issued
 
 
 @dataclass(frozen=True, slots=True)
-class _Refusal:
+class _CachedRefusal:
     """A refused step of a run that nobody started by hand. `basis`: what the refusal rested on."""
 
     intent: bytes
@@ -65,16 +65,16 @@ class _Refusal:
     basis: bytes
 
 
-class RefusedRepeats:
+class RefusalBackoff:
     """Remembers recent refusals.
 
     Without it, a schedule that runs every minute would make every member judge the same step every minute.
     """
 
     def __init__(self) -> None:
-        self._refused: OrderedDict[bytes, _Refusal] = OrderedDict()
+        self._refused: OrderedDict[bytes, _CachedRefusal] = OrderedDict()
 
-    def standing(self, dedup: bytes, now: int, basis: bytes) -> _Refusal | None:
+    def standing(self, dedup: bytes, now: int, basis: bytes) -> _CachedRefusal | None:
         known = self._refused.get(dedup)
         return known if known is not None and now < known.until and known.basis == basis else None
 
@@ -85,7 +85,7 @@ class RefusedRepeats:
             return
         times = known.times + 1 if known is not None and known.basis == basis else 1
         pause = min(REPEAT_S_MIN * 2 ** (times - 1), REPEAT_S_MAX)
-        self._refused[dedup] = _Refusal(intent, times, now + pause, basis)
+        self._refused[dedup] = _CachedRefusal(intent, times, now + pause, basis)
         while len(self._refused) > REFUSALS_KEPT_MAX:
             self._refused.popitem(last=False)
 
@@ -94,7 +94,7 @@ def _basis(parts: Iterable[CoalitionDraft]) -> bytes:
     return b"".join(basis_of(part.core, part.chosen.draft) for part in parts)
 
 
-def basis_of(core: CoalitionCore, written: Draft) -> bytes:
+def basis_of(core: CoalitionCore, written: IntentDraft) -> bytes:
     """A digest of what the answer to a step rests on. It stays equal until something new could change the answer.
 
     It covers:
@@ -110,14 +110,14 @@ def basis_of(core: CoalitionCore, written: Draft) -> bytes:
     return sha256(pack([core.holdings.epoch.id, sorted(case.relied.keys() - offered), sorted(against)]))
 
 
-def require_bounds(form: LaunchForm) -> None:
+def require_bounds(form: LaunchRequest) -> None:
     """Refuse (`form_invalid`) a launch with too many steps, outputs or inputs."""
     if len(form.steps) > LAUNCHED_STEPS_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid", f"The request field `steps` can have at most {LAUNCHED_STEPS_MAX} entries.", 422
         )
     if len(form.later) > LAUNCHED_LATER_MAX:
-        raise Refused(
+        raise RequestRefusedError(
             "form_invalid",
             f"The request field `later` can have at most {LAUNCHED_LATER_MAX} entries. It lists the steps"
             " that read outputs of the same run.",
@@ -125,16 +125,16 @@ def require_bounds(form: LaunchForm) -> None:
         )
     for unit in (*form.steps, *form.later):
         if len(unit.outputs) > ITEMS_MAX or len(unit.inputs) > ITEMS_MAX:
-            raise Refused(
+            raise RequestRefusedError(
                 "form_invalid",
                 f"The step {unit.step[:64]} can have at most {ITEMS_MAX} outputs and {ITEMS_MAX} inputs.",
                 422,
             )
 
 
-def step_form(form: LaunchForm, unit: LaunchedStep) -> StepForm:
+def step_form(form: LaunchRequest, unit: LaunchStepSpec) -> StepRequest:
     """A step of a launch as it will ask for itself."""
-    return StepForm(
+    return StepRequest(
         orchestrator=form.orchestrator,
         run=form.run,
         step=unit.step,
@@ -158,8 +158,12 @@ def step_form(form: LaunchForm, unit: LaunchedStep) -> StepForm:
 
 
 def submit_unit(
-    core: CoalitionCore, form: LaunchForm, unit: LaunchedStep, defaults: Defaults, repeats: RefusedRepeats
-) -> StepAnswer:
+    core: CoalitionCore,
+    form: LaunchRequest,
+    unit: LaunchStepSpec,
+    defaults: StepDefaults,
+    repeats: RefusalBackoff,
+) -> StepResponse:
     """File the intent of one step of a launch. If that is refused, the answer says why."""
     asked = step_form(form, unit)
     try:
@@ -176,7 +180,7 @@ def submit_unit(
         if known is None or parts[0].core.requester.tracked(known.intent) is None:
             return submit(core, asked, defaults)
         refusal = answer(core, known.intent)
-        term = TermForm(
+        term = CodedReason(
             "refused_before",
             {"until": known.until},
             message=(
@@ -185,19 +189,19 @@ def submit_unit(
             ),
         )
         return replace(refusal, causes=[*refusal.causes, term])
-    except Refused as exc:
+    except RequestRefusedError as exc:
         term = _refusal_as_cause(exc)
         if exc.code in WAITING:
-            return StepAnswer(intent="", outcome="defer", causes=[term], needs=[term])
-        return StepAnswer(intent="", outcome="refuse", causes=[term])
+            return StepResponse(intent="", outcome="defer", causes=[term], needs=[term])
+        return StepResponse(intent="", outcome="refuse", causes=[term])
 
 
 def note_refusals(
     core: CoalitionCore,
-    form: LaunchForm,
-    answers: Iterable[tuple[LaunchedStep, StepAnswer]],
-    defaults: Defaults,
-    repeats: RefusedRepeats,
+    form: LaunchRequest,
+    answers: Iterable[tuple[LaunchStepSpec, StepResponse]],
+    defaults: StepDefaults,
+    repeats: RefusalBackoff,
 ) -> None:
     """Remember the refused steps of a run that nobody started by hand."""
     for unit, decision in answers:
@@ -208,35 +212,39 @@ def note_refusals(
 
 
 def explain_unit(
-    core: CoalitionCore, form: LaunchForm, unit: LaunchedStep, defaults: Defaults, reachable: frozenset[str]
-) -> ExplainAnswer:
+    core: CoalitionCore,
+    form: LaunchRequest,
+    unit: LaunchStepSpec,
+    defaults: StepDefaults,
+    reachable: frozenset[str],
+) -> ExplainResponse:
     """Explain what would be decided on a step that cannot be asked for yet."""
     asked = step_form(form, unit)
     try:
         if is_step_in_audit_mode(core, asked):
-            return ExplainAnswer(outcome="ungoverned")
+            return ExplainResponse(outcome="ungoverned")
         return explain_step(core, asked, defaults, reachable)
-    except Refused as exc:
-        return ExplainAnswer(
+    except RequestRefusedError as exc:
+        return ExplainResponse(
             outcome="defer" if exc.code in WAITING else "refuse", causes=[_refusal_as_cause(exc)]
         )
 
 
-def standing_of(core: CoalitionCore, run: str) -> RunStanding:
+def standing_of(core: CoalitionCore, run: str) -> HeldRunStatus:
     """The standing of a run: what it is held for, or else the newest intent of each of its steps."""
     held = held_run_updates.standing_of(core, run)
     if held is not None:
         return held
-    steps: dict[str, StepAnswer] = {}
+    steps: dict[str, StepResponse] = {}
     for coalition in core.coalitions:
         for row in coalition.store.intents(run=run):
             if row.step not in steps and coalition.requester.tracked(row.intent) is not None:
                 steps[row.step] = answer(coalition, row.intent)
     if not steps:
-        return RunStanding(run, "unknown")
+        return HeldRunStatus(run, "unknown")
     waits = any(reply.outcome in UNSETTLED for reply in steps.values())
-    return RunStanding(run, "waits" if waits else "decided", steps)
+    return HeldRunStatus(run, "waits" if waits else "decided", steps)
 
 
-def _refusal_as_cause(exc: Refused) -> TermForm:
-    return TermForm(exc.code, message=format_clause(exc.message, exc.hint))
+def _refusal_as_cause(exc: RequestRefusedError) -> CodedReason:
+    return CodedReason(exc.code, message=format_clause(exc.message, exc.hint))

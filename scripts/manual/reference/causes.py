@@ -5,7 +5,7 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator, Sequence
 
-from comity.node.messages.catalog import FAMILIES, CausePage, Family, pages
+from comity.node.messages.catalog import FAMILIES, CatalogEntry, Family, pages
 from comity.node.messages.reason_text import example_of
 from manual import DOCS
 
@@ -130,7 +130,7 @@ def spec_text(text: str) -> str:
     return text
 
 
-def of_family(family: Family) -> list[CausePage]:
+def of_family(family: Family) -> list[CatalogEntry]:
     """The texts of each code of a family, by code."""
     return [page for listed in pages().values() for page in listed if page.family == family]
 
@@ -156,7 +156,7 @@ def _block(language: str, lines: Sequence[str]) -> str:
     return "\n".join((f"```{language}", *lines, "```\n"))
 
 
-def _short(page: CausePage, *, several: bool) -> str:
+def _short(page: CatalogEntry, *, several: bool) -> str:
     family = f"*{LABELS[page.family]}:* " if several else ""
     effect = "" if page.effect == "refuses" else EFFECTS.get(page.effect, "")
     who = "" if page.who in NOBODY else f"**Who can fix it:** {page.who}. "

@@ -7,13 +7,13 @@ from typing import Any, Final, get_args
 
 from comity.node.api.openapi import field_words, schemas_of
 from comity.node.client.evidence_schemas import EvidenceCheck
-from comity.node.client.explanation_responses import Reasons
-from comity.node.client.governance_responses import ObservationReport
+from comity.node.client.explanation_responses import WhyResponse
+from comity.node.client.governance_responses import AuditModeReport
 from comity.node.client.responses import (
     CoalitionStatuses,
     DecisionDetails,
     IntentDetails,
-    IntentStanding,
+    IntentStatus,
     IntentSummary,
     NodeStatus,
     WaitingIntent,
@@ -21,8 +21,8 @@ from comity.node.client.responses import (
 from comity.node.client.subject_index_schemas import SubjectReport
 from comity.node.client.version_responses import (
     AdoptionReport,
-    AssetsMade,
     AssetUses,
+    DerivedAssetsResponse,
     ExecReport,
     Lineage,
     PartitionList,
@@ -31,7 +31,7 @@ from comity.node.messages.reason_text import STANDINGS
 from manual.markdown import prose, table
 
 _TYPES: Final[Mapping[str, type]] = {
-    "why": Reasons,
+    "why": WhyResponse,
     "why --subject": SubjectReport,
     "intent list": IntentSummary,
     "waiting": WaitingIntent,
@@ -42,8 +42,8 @@ _TYPES: Final[Mapping[str, type]] = {
     "uses": AssetUses,
     "adopt": AdoptionReport,
     "exec": ExecReport,
-    "audit-mode report": ObservationReport,
-    "observe report": ObservationReport,
+    "audit-mode report": AuditModeReport,
+    "observe report": AuditModeReport,
     "evidence check": EvidenceCheck,
 }
 """By command: the type of what it prints, or of each entry of the list."""
@@ -53,7 +53,7 @@ LISTS: Final = {"intent list": "newest first", "waiting": "oldest first"}
 BESIDE: Final = {
     "node status": ("If the node belongs to several coalitions and you don't specify one", CoalitionStatuses),
     "lineage show": ("If the asset has several partitions and you don't specify one", PartitionList),
-    "uses": ("With `--downstream`", AssetsMade),
+    "uses": ("With `--downstream`", DerivedAssetsResponse),
 }
 """Types that a command prints in another case."""
 FIELDS_OF: Final = {"waiting": "intent list", "intent show": "intent list"}
@@ -77,7 +77,7 @@ $ comity waiting --json | jq -r '.[].needs[].message'
 def page() -> str:
     """Return the page."""
     schemas = schemas_of([*_TYPES.values(), *(form for _, form in BESIDE.values())])
-    standings = [(f"`{name}`", STANDINGS[name]) for name in get_args(IntentStanding)]
+    standings = [(f"`{name}`", STANDINGS[name]) for name in get_args(IntentStatus)]
     parts = [HEAD, "## Intent statuses", table(("`standing`", "Description"), standings)]
     for command, form in PRINTED.items():
         left_out = field_words()[PRINTED[FIELDS_OF[command]]] if command in FIELDS_OF else {}

@@ -6,7 +6,7 @@ import ast
 import inspect
 from itertools import pairwise
 
-from comity.node.audit.rows import OUTCOMES, Row
+from comity.node.audit.rows import OUTCOMES, ReportRow
 from comity.node.audit.templates import templates
 from manual.markdown import prose, table
 
@@ -28,9 +28,11 @@ def page() -> str:
     parts = (
         HEAD,
         "## Rows",
-        *map(prose, (inspect.getdoc(Row) or "").split("\n\n")),
+        *map(prose, (inspect.getdoc(ReportRow) or "").split("\n\n")),
         "## Columns",
-        table(("Column", "Description"), [(f"`{name}`", words[name]) for name in Row.__struct_fields__]),
+        table(
+            ("Column", "Description"), [(f"`{name}`", words[name]) for name in ReportRow.__struct_fields__]
+        ),
         "## Outcomes",
         table(("`outcome`", "Meaning"), [(f"`{name}`", meaning) for name, meaning in OUTCOMES.items()]),
         "## Templates",
@@ -42,7 +44,7 @@ def page() -> str:
 
 def _field_words() -> dict[str, str]:
     """Return the words that stand below each field of a row in the source."""
-    (form,) = ast.parse(inspect.getsource(Row)).body
+    (form,) = ast.parse(inspect.getsource(ReportRow)).body
     meanings: dict[str, str] = {}
     for stated, after in pairwise(ast.iter_child_nodes(form)):
         match stated, after:

@@ -12,20 +12,20 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.engine_base import (
     BATCH_ROWS,
     IS_VIEW,
     PSEUDONYM_FORM,
-    Computed,
+    ColumnFunction,
+    ComputedColumn,
     Engine,
     EngineFailedError,
-    Function,
-    Kind,
+    TypeFamily,
     kind_among,
     new_name,
 )
-from comity.steps.engines.table import Name
+from comity.steps.engines.table import TableName
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -38,7 +38,7 @@ _PRINTING: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
 _ENUM: Final = re.compile(r"""("(?:[^"]|"")*")|ENUM\((?:'(?:[^']|'')*'(?:, )?)*\)""")
 """An enum within a type, or the quoted name of a field."""
 _HOLDS_TEXT: Final = re.compile(r"VARCHAR|ENUM|JSON|VARIANT|BLOB")
-_KINDS: Final[dict[Kind, str]] = {
+_KINDS: Final[dict[TypeFamily, str]] = {
     "nested": r"(STRUCT|TUPLE|MAP|UNION)\(.*|(VARIANT|JSON)(\[.*)?",
     "text": r"VARCHAR|ENUM\(.*\)",
     "whole": r"U?(TINYINT|SMALLINT|INTEGER|BIGINT|HUGEINT)",
@@ -50,7 +50,7 @@ _WRITING: Final[dict[str, threading.Lock]] = {}
 """A lock for each name of a table. DuckDB finds no conflict between two writers that have no rows to delete."""
 
 
-class DuckDB(Engine):
+class DuckDBEngine(Engine):
     dialect = "duckdb"
     drivers = ("duckdb", "_duckdb")
     parser = "duckdb"
@@ -58,7 +58,7 @@ class DuckDB(Engine):
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
-        self._functions: dict[str, Function] = {}
+        self._functions: dict[str, ColumnFunction] = {}
         self._raised: list[UnwritableError] = []
         self._locks, self._is_writing = ExitStack(), False
         self._constraints: list[tuple[str, str]] = []
@@ -118,7 +118,7 @@ class DuckDB(Engine):
             raise unwritable("columns_not_named", problem)
         return {name: kind for name, kind, *_ in listed}
 
-    def kind(self, name: str) -> Kind:
+    def kind(self, name: str) -> TypeFamily:
         return kind_among(_KINDS, name)
 
     def without_labels(self, rows: str) -> dict[str, str]:
@@ -141,7 +141,7 @@ class DuckDB(Engine):
         relation = self.connection.sql(f"select distinct {exact} from {rows} comity_rows")
         return (batch.column(0) for batch in reader_of(relation, BATCH_ROWS))
 
-    def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
+    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
         name, functions, raised = new_name(), self._functions, self._raised
 
         def call(values: Any) -> Any:
@@ -155,7 +155,7 @@ class DuckDB(Engine):
         value, kind = self._value(rows, column)
         self.connection.create_function(name, call, [kind], result, type="arrow", null_handling="special")
         functions[name] = function
-        return Computed(f"{name}({value})")
+        return ComputedColumn(f"{name}({value})")
 
     def _value(self, rows: str, column: str) -> tuple[str, str]:
         """A column as functions get it, and its type. Enums, UUIDs and numbers that Arrow cannot hold come as texts."""
@@ -241,16 +241,16 @@ class DuckDB(Engine):
 
         return pa.table(self.connection.sql(f"select * from {rows} comity_rows"))
 
-    def find_table(self, name: Name) -> Name | None:
+    def find_table(self, name: TableName) -> TableName | None:
         listed = self.run(
             "select table_catalog, table_schema, table_name, in_search_path(table_catalog, table_schema),"
             " current_database(), current_schema() from information_schema.tables"
             f" where lower(table_name) = lower({self.literal(name[-1])})"
         )
-        wanted, meant = tuple(map(self.folded, name)), dict[Name, bool]()
+        wanted, meant = tuple(map(self.folded, name)), dict[TableName, bool]()
         for database, schema, table, is_searched, *current in listed:
             # Two parts are a schema and a table, or else a database and a table.
-            spellings: list[Name] = [(database, schema, table)]
+            spellings: list[TableName] = [(database, schema, table)]
             spellings += [(table,)] if is_searched else []
             spellings += [(schema, table)] if is_searched or database == current[0] else []
             spellings += [(database, table)] if is_searched or schema == "main" else []
@@ -265,10 +265,10 @@ class DuckDB(Engine):
             raise EngineFailedError(f"{problem} Specify the database and schema of a permanent table.")
         return first[0] if first else None
 
-    def beside(self, name: Name) -> list[str]:
+    def beside(self, name: TableName) -> list[str]:
         return self.first_column(f"select table_name from duckdb_tables() where {self._filter_on(name[:2])}")
 
-    def obstacle(self, name: Name) -> str:
+    def obstacle(self, name: TableName) -> str:
         if not self.run(f"select 1 from duckdb_tables() where {self._filter_on(name)}"):
             return IS_VIEW
         ((is_read_only, kind),) = self.run(
@@ -289,19 +289,19 @@ class DuckDB(Engine):
         )
         return f"a foreign key in {pointing[0][0]} references it" if pointing else ""
 
-    def required(self, name: Name) -> set[str]:
+    def required(self, name: TableName) -> set[str]:
         sql = f"select column_name from duckdb_columns() where not is_nullable and {self._filter_on(name)}"
         return set(self.first_column(sql))
 
-    def dataset(self, name: Name) -> DatasetForm | None:
+    def dataset(self, name: TableName) -> DatasetLocation | None:
         ((path,),) = self.run(f"select path from duckdb_databases() where {self._filter_on(name[:1])}")
         # The options of a path may hold a token.
         return table_dataset(f"duckdb://{(path or ':memory:').partition('?')[0]}", *name)
 
-    def lock(self, name: Name) -> None:
+    def lock(self, name: TableName) -> None:
         self._locks.enter_context(_WRITING.setdefault(self.folded(name[-1]), threading.Lock()))
 
-    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         """The old rows of a table without an index go last, so that a query can read them without a copy."""
         table, names = self.named(name), map(self.folded, columns)
         self._constraints = self.run(
@@ -321,7 +321,7 @@ class DuckDB(Engine):
         staged = self.temporary(f"select * from {staged} comity_rows") if staged[0] == "(" else staged
         super().replace(name, columns, staged, where)
 
-    def create(self, name: Name, query: str) -> None:
+    def create(self, name: TableName, query: str) -> None:
         databases = self.first_column("select database_name from duckdb_databases()")
         if tuple(map(self.folded, name[:-1])) in [(self.folded(database),) for database in databases]:
             # A new schema with the name of a database would make the name ambiguous.
@@ -329,7 +329,7 @@ class DuckDB(Engine):
         else:
             super().create(name, query)
 
-    def _filter_on(self, name: Name) -> str:
+    def _filter_on(self, name: TableName) -> str:
         parts = zip(("database_name", "schema_name", "table_name"), name, strict=False)
         return " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
 
@@ -347,4 +347,4 @@ def _cell(column: str, kind: str) -> str:
     return f"strlen({text}), ':', {text}, ','"
 
 
-ENGINE: Final = DuckDB
+ENGINE: Final = DuckDBEngine

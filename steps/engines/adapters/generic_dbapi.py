@@ -11,8 +11,8 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final
 
-from comity.steps.engines.engine_base import BATCH_ROWS, Engine, Kind
-from comity.steps.engines.table import Name
+from comity.steps.engines.engine_base import BATCH_ROWS, Engine, TypeFamily
+from comity.steps.engines.table import TableName
 
 _PARSERS: Final = {
     **{name: name for name in ("bigquery", "databricks", "snowflake", "trino")},
@@ -42,7 +42,7 @@ _OBSTACLES: Final = {
 }
 
 
-class Other(Engine):
+class GenericDbApiEngine(Engine):
     can_restrict = False
     can_search = False
 
@@ -82,7 +82,7 @@ class Other(Engine):
         dialect = self._sqlglot.Dialect.get_or_raise(self.parser)
         return str(dialect.normalize_identifier(self._sqlglot.exp.to_identifier(word, quoted=False)).name)
 
-    def cast(self, value: str, kind: Kind) -> str:
+    def cast(self, value: str, kind: TypeFamily) -> str:
         if (self.parser, kind) == ("sqlite", "time"):
             # SQLite keeps times as texts, and a cast would leave only the year.
             return f"datetime({value})"
@@ -140,7 +140,7 @@ class Other(Engine):
             cursor.fetchall()
             return {column[0]: f"type {column[1]}" for column in cursor.description}
 
-    def kind(self, name: str) -> Kind:
+    def kind(self, name: str) -> TypeFamily:
         del name
         return "other"
 
@@ -151,7 +151,7 @@ class Other(Engine):
         batches = self.batches(f"select comity_rows.{self.quote(column)} from {rows} comity_rows")
         return (pa.array(list({value for (value,) in batch})) for batch in batches)
 
-    def find_table(self, name: Name) -> Name | None:
+    def find_table(self, name: TableName) -> TableName | None:
         try:
             self.columns(self.named(name))
         except Exception as exc:
@@ -161,7 +161,7 @@ class Other(Engine):
             return None
         return name
 
-    def beside(self, name: Name) -> list[str]:
+    def beside(self, name: TableName) -> list[str]:
         sql = "select table_name from information_schema.tables"
         if self.parser == "sqlite":
             sql = f"select name from {self.named(name[:-1]) or 'main'}.sqlite_master where type = 'table'"
@@ -169,7 +169,7 @@ class Other(Engine):
             sql += f" where table_schema = {self.literal(name[-2])}"
         return self.first_column(sql)
 
-    def lacking(self, name: Name) -> str:
+    def lacking(self, name: TableName) -> str:
         del name
         needs = f"support for temporary tables and transactions, but {self.dialect}"
         try:
@@ -187,17 +187,17 @@ class Other(Engine):
                 raise
             return f"{needs} rejected them ({self.error_text(exc, hides=False)}). Return a DataFrame instead"
 
-    def obstacle(self, name: Name) -> str:
+    def obstacle(self, name: TableName) -> str:
         sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])
         rows = self.run(sql.format(schema=self.named(name[:-1]) or "main", table=self.literal(name[-1])))
         return "it is not a regular table, has a trigger, or is referenced by a foreign key" if rows else ""
 
-    def create(self, name: Name, query: str) -> None:
+    def create(self, name: TableName, query: str) -> None:
         self.run(f"create table {self.named(name)} as {query}")
 
-    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         self._begin()
         super().replace(name, columns, staged, where)
 
 
-ENGINE: Final = Other
+ENGINE: Final = GenericDbApiEngine

@@ -14,20 +14,20 @@ from datetime import UTC, date, datetime
 from functools import cache
 from typing import Any, Final
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.engine_base import (
     BATCH_ROWS,
     HAS_ROW_SECURITY,
     IS_VIEW,
     LOWER,
-    Computed,
+    ColumnFunction,
+    ComputedColumn,
     Engine,
     EngineFailedError,
-    Function,
-    Kind,
+    TypeFamily,
     new_name,
 )
-from comity.steps.engines.table import Name
+from comity.steps.engines.table import TableName
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -49,7 +49,7 @@ _IN_ARROW: Final = {
     "timestamp without time zone": "timestamp[us]",
 }
 """The types that functions can get, apart from texts, `numeric`, and times with a zone."""
-_KINDS: Final[dict[str, Kind]] = {
+_KINDS: Final[dict[str, TypeFamily]] = {
     **dict.fromkeys(("smallint", "integer", "bigint"), "whole"),
     **dict.fromkeys(("real", "double precision", "numeric"), "fraction"),
     **dict.fromkeys(("date", "timestamp without time zone"), "time"),
@@ -197,7 +197,7 @@ def _loader_with_infinity(type_name: str, finite: Any) -> Any:
     return type("WithInfinity", (base,), {"__init__": prepare, "load": load})
 
 
-class PostgreSQL(Engine):
+class PostgreSQLEngine(Engine):
     dialect = "postgresql"
     drivers = ("psycopg2", "psycopg")
     parser = "postgres"
@@ -326,7 +326,7 @@ class PostgreSQL(Engine):
         seen[rows] = {column: self._types[number] for column, number in numbers}
         return dict(seen[rows])
 
-    def kind(self, name: str) -> Kind:
+    def kind(self, name: str) -> TypeFamily:
         return self._kinds.get(name, "other")
 
     def example(self, rows: str, column: str) -> Any:
@@ -335,7 +335,7 @@ class PostgreSQL(Engine):
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
         return (values for _, values in self._keys_and_values(rows, column))
 
-    def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
+    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
         from comity.steps.tables.arrow import pa
 
         self._set(_JOINING)
@@ -356,7 +356,9 @@ class PostgreSQL(Engine):
                         copy.write(lines.getvalue())
         self._execute(f"analyze {mapping} (original)")
         # An inner join: a value that is not in the mapping takes its row with it.
-        return Computed(f"{mapping}.changed", f"join {mapping} on {mapping}.original = {self._key(column)}")
+        return ComputedColumn(
+            f"{mapping}.changed", f"join {mapping} on {mapping}.original = {self._key(column)}"
+        )
 
     def _key(self, column: str) -> str:
         """A text for each value, and for null. It is compared by its bytes, whatever the collation is."""
@@ -475,19 +477,19 @@ class PostgreSQL(Engine):
             "select " + ", ".join(f"set_config('{k}', {self.literal(v)}, true)" for k, v in settings.items())
         )
 
-    def find_table(self, name: Name) -> Name | None:
+    def find_table(self, name: TableName) -> TableName | None:
         listed = self.run(
             "select current_database(), nspname, relname from pg_class c join pg_namespace n on n.oid = relnamespace"
             f" where c.oid = to_regclass({self.literal(self.named(name))})"
         )
         return listed[0] if listed else None
 
-    def beside(self, name: Name) -> list[str]:
+    def beside(self, name: TableName) -> list[str]:
         return self.first_column(
             f"select tablename from pg_tables where schemaname = {self.literal(name[1])}"
         )
 
-    def obstacle(self, name: Name) -> str:
+    def obstacle(self, name: TableName) -> str:
         obstacles = self.run(
             _OBSTACLES.format(
                 is_view=IS_VIEW, has_row_security=HAS_ROW_SECURITY, table=self.literal(self.named(name))
@@ -502,24 +504,24 @@ class PostgreSQL(Engine):
         self._set({"jit": "off"})
         return self.run(_WITHOUT_IDENTITY.format(table=self.literal(table)))
 
-    def lacking(self, name: Name) -> str:
+    def lacking(self, name: TableName) -> str:
         if any(len(part.encode()) > _NAME_BYTES_MAX for part in name):
             return f"table and schema names of at most {_NAME_BYTES_MAX} bytes"
         schema = self.literal(name[-2]) if len(name) > 1 else "null"
         rights = self.first_column(_LACKING.format(table=self.literal(self.named(name)), schema=schema))
         return ", and ".join(rights)
 
-    def required(self, name: Name) -> set[str]:
+    def required(self, name: TableName) -> set[str]:
         listed = self.run(
             "select attname from pg_attribute join pg_type t on t.oid = atttypid"
             f" where attrelid = {self.literal(self.named(name))}::regclass and (attnotnull or typnotnull)"
         )
         return {column for (column,) in listed}
 
-    def dataset(self, name: Name) -> DatasetForm | None:
+    def dataset(self, name: TableName) -> DatasetLocation | None:
         return table_dataset(f"postgres://{self.connection.info.host}:{self.connection.info.port}", *name)
 
-    def lock(self, name: Name) -> None:
+    def lock(self, name: TableName) -> None:
         # Names are locked before the transaction reads the catalogue, which it might otherwise see in an old state.
         schema = self.literal(name[-2]) if name[:-1] else "current_schema()"
         lock = f"pg_advisory_xact_lock(hashtext('comity ' || {schema})"
@@ -530,7 +532,7 @@ class PostgreSQL(Engine):
         if self.find_table(name) is not None:
             self.run(f"lock table {self.named(name)} in share row exclusive mode")
 
-    def needs_staging(self, name: Name | None, query: str) -> bool:
+    def needs_staging(self, name: TableName | None, query: str) -> bool:
         if name is None:
             return True
         # The checks of nested fields, and of types that round, read the rows.
@@ -560,7 +562,7 @@ class PostgreSQL(Engine):
             f" release {name}"
         )
 
-    def create(self, name: Name, query: str) -> None:
+    def create(self, name: TableName, query: str) -> None:
         # `create schema if not exists` needs the right to create one, even if it exists.
         if len(name) > 1 and not self.run(
             f"select 1 from pg_namespace where nspname = {self.literal(name[-2])}"
@@ -585,7 +587,7 @@ class PostgreSQL(Engine):
                 )
             self.run(statement)
 
-    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         table, listed = self.named(name), ", ".join(map(self.quote, columns))
         if staged[0] == "(" and not where:
             self._replace_directly(table, listed, staged)
@@ -631,4 +633,4 @@ def _beyond_arrow(column: str, what: str) -> UnwritableError:
     return unwritable("obligation_column_invalid", problem, column=column)
 
 
-ENGINE: Final = PostgreSQL
+ENGINE: Final = PostgreSQLEngine

@@ -17,22 +17,22 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from comity.node.client.step_schemas import DatasetForm
-from comity.steps.engines.adapters.generic_dbapi import Other
+from comity.node.client.step_schemas import DatasetLocation
+from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
 from comity.steps.engines.engine_base import (
     IS_VIEW,
     PSEUDONYM_FORM,
-    Computed,
+    ColumnFunction,
+    ComputedColumn,
     EngineFailedError,
     EngineUnavailableError,
-    Function,
-    Kind,
+    TypeFamily,
     new_name,
 )
-from comity.steps.engines.table import Name
+from comity.steps.engines.table import TableName
 from comity.steps.storage.dataset_names import table_dataset
 
-_TYPES: Final[dict[str, tuple[Kind, str, str]]] = {
+_TYPES: Final[dict[str, tuple[TypeFamily, str, str]]] = {
     "text": ("text", "string", "sha2({0}, 256)"),
     r"number\(\d+,0\)": ("whole", "int64", "cast({0} as text)"),
     # The text of a float has only about ten digits. The difference from that text has the others.
@@ -57,7 +57,7 @@ _NO_ACTIVE_WAREHOUSE: Final = "57P03"
 """A configuration error. PostgreSQL uses the same SQLSTATE while it starts up, which is worth a retry."""
 
 
-class Snowflake(Other):
+class SnowflakeEngine(GenericDbApiEngine):
     dialect = "snowflake"
     drivers = ("snowflake", "fakesnow")
     parser = "snowflake"
@@ -65,12 +65,16 @@ class Snowflake(Other):
     can_restrict = True
     can_search = True
     joins = True
-    types: ClassVar[Mapping[str, str]] = {**Other.types, "time": "timestamp_ntz", "zoned": "timestamp_tz"}
+    types: ClassVar[Mapping[str, str]] = {
+        **GenericDbApiEngine.types,
+        "time": "timestamp_ntz",
+        "zoned": "timestamp_tz",
+    }
 
-    _written: tuple[Name, str] = ((), "")
+    _written: tuple[TableName, str] = ((), "")
     """The table that the transaction has written, and its new rows."""
 
-    def named(self, name: Name) -> str:
+    def named(self, name: TableName) -> str:
         """A writer hashes the rows that it has inserted. The table may have those of another writer by then."""
         is_written = self._written[0] and self._written[0] == self._whole_name(name)
         return self._written[1] if is_written else super().named(name)
@@ -86,7 +90,7 @@ class Snowflake(Other):
         with closing(self.connection.cursor()) as cursor:
             return {col.name: _type_of(col) for col in cursor.describe(f"select * from {rows} comity_rows")}
 
-    def kind(self, name: str) -> Kind:
+    def kind(self, name: str) -> TypeFamily:
         return _type_entry(name)[0]
 
     def example(self, rows: str, column: str) -> Any:
@@ -97,7 +101,7 @@ class Snowflake(Other):
         batches = self.batches(self._keys_query(rows, column, kind))
         return (_array([value for _, value in batch], kind) for batch in batches)
 
-    def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
+    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
         kind, results = self.columns(rows)[column], new_name()
         keyed = self._keys_query(rows, column, kind)
         keys = self.temporary(f"select row_number() over (order by k) as n, k, v from ({keyed})")
@@ -118,7 +122,7 @@ class Snowflake(Other):
             )
         join = f"join {keys} on {keys}.k = {self._cell(column, kind)}"
         join += f" join {results} on {results}.v:n::bigint = {keys}.n"
-        return Computed(f"cast({results}.v:c::varchar as {result})", join)
+        return ComputedColumn(f"cast({results}.v:c::varchar as {result})", join)
 
     def _cell(self, column: str, kind: str) -> str:
         return f"coalesce({_type_entry(kind)[2].format(f'comity_rows.{self.quote(column)}')}, '-')"
@@ -151,7 +155,7 @@ class Snowflake(Other):
     def loaded(self, rows: str) -> Any:
         return super().loaded(rows).rename(columns=str.lower)
 
-    def _whole_name(self, name: Name) -> Name:
+    def _whole_name(self, name: TableName) -> TableName:
         whole = (self.connection.database, self.connection.schema)[: 3 - len(name)] + name
         if not all(whole):
             raise EngineFailedError(
@@ -160,7 +164,7 @@ class Snowflake(Other):
             )
         return whole
 
-    def _from_information_schema(self, what: str, view: str, name: Name, also: str = "") -> list[str]:
+    def _from_information_schema(self, what: str, view: str, name: TableName, also: str = "") -> list[str]:
         """A column of `information_schema`, for the rows about a schema or a table."""
         parts = zip(("table_schema", "table_name"), name[1:], strict=False)
         where = " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
@@ -168,7 +172,7 @@ class Snowflake(Other):
             f"select {what} from {self.quote(name[0])}.information_schema.{view} where {where} {also}"
         )
 
-    def find_table(self, name: Name) -> Name | None:
+    def find_table(self, name: TableName) -> TableName | None:
         whole = self._whole_name(name)
         return (
             whole
@@ -176,10 +180,10 @@ class Snowflake(Other):
             else None
         )
 
-    def beside(self, name: Name) -> list[str]:
+    def beside(self, name: TableName) -> list[str]:
         return self._from_information_schema("table_name", "tables", name[:2])
 
-    def obstacle(self, name: Name) -> str:
+    def obstacle(self, name: TableName) -> str:
         plain = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
         return (
             ""
@@ -187,25 +191,25 @@ class Snowflake(Other):
             else f"{IS_VIEW} or another kind of non-standard table"
         )
 
-    def required(self, name: Name) -> set[str]:
+    def required(self, name: TableName) -> set[str]:
         return set(self._from_information_schema("column_name", "columns", name, "and is_nullable = 'NO'"))
 
-    def dataset(self, name: Name) -> DatasetForm | None:
+    def dataset(self, name: TableName) -> DatasetLocation | None:
         return table_dataset(f"snowflake://{getattr(self.connection, 'account', '')}", *name)
 
-    def lacking(self, name: Name) -> str:
+    def lacking(self, name: TableName) -> str:
         del name
         return ""
 
-    def create(self, name: Name, query: str) -> None:
+    def create(self, name: TableName, query: str) -> None:
         super().create(name, query)
         self._written = self._whole_name(name), f"({query})"
 
-    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         super().replace(name, columns, staged, where)
         self._written = name, staged
 
-    def lock(self, name: Name) -> None:
+    def lock(self, name: TableName) -> None:
         """`DELETE` takes the lock later. Temporary tables need a schema: that of the table, if the session has none."""
         whole, before = self._whole_name(name), (self.connection.database, self.connection.schema)
         schemata = self.run(f"select schema_name from {self.quote(whole[0])}.information_schema.schemata")
@@ -226,7 +230,7 @@ def _type_of(column: Any) -> str:
     return f"{kind}({column.scale})" if kind.startswith("time") else kind.replace("real", "double")
 
 
-def _type_entry(kind: str) -> tuple[Kind, str, str]:
+def _type_entry(kind: str) -> tuple[TypeFamily, str, str]:
     return next(entry for form, entry in _TYPES.items() if re.fullmatch(form, kind))
 
 
@@ -240,4 +244,4 @@ def _array(values: Sequence[Any], kind: str) -> Any:
     return pa.array(values, pa.timestamp("us", "UTC") if family == "zoned" else alias) if alias else None
 
 
-ENGINE: Final = Snowflake
+ENGINE: Final = SnowflakeEngine

@@ -19,21 +19,21 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from typing import Any, ClassVar, Final
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.engine_base import (
     BATCH_ROWS,
     IS_VIEW,
     PSEUDONYM_FORM,
-    Computed,
+    ColumnFunction,
+    ComputedColumn,
     Engine,
     EngineFailedError,
     EngineUnavailableError,
-    Function,
-    Kind,
+    TypeFamily,
     kind_among,
     new_name,
 )
-from comity.steps.engines.table import Name
+from comity.steps.engines.table import TableName
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -49,7 +49,7 @@ _TASKS_WORTH: Final = 8
 _FILES: Final = ("parquet", "orc", "avro", "json", "csv")
 _LAKES: Final = ("delta", "iceberg")
 """These formats replace rows in one commit of their own."""
-_KINDS: Final[dict[Kind, str]] = {
+_KINDS: Final[dict[TypeFamily, str]] = {
     "nested": r".*\b(struct<|map<|variant\b).*",
     "text": r"string( collate .*)?|(var)?char\(.*",
     "whole": r"(tiny|small|big)?int",
@@ -79,7 +79,7 @@ _AS_JSON: Final = (
 )
 
 
-class Spark(Engine):
+class SparkEngine(Engine):
     dialect = "spark"
     drivers = ("pyspark",)
     parser = "spark"
@@ -96,7 +96,7 @@ class Spark(Engine):
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
         self._releases = ExitStack()
-        self._pending: dict[Name, tuple[str, Callable[[], object]]] = {}
+        self._pending: dict[TableName, tuple[str, Callable[[], object]]] = {}
         """The new rows of each table that the transaction has written, and the function that commits them."""
 
     @classmethod
@@ -111,12 +111,12 @@ class Spark(Engine):
             )
         return "`" + name.replace("`", "``") + "`"
 
-    def named(self, name: Name) -> str:
+    def named(self, name: TableName) -> str:
         """A transaction reads its own rows in place of a table that it has written."""
         own = (rows for whole, (rows, _) in self._pending.items() if whole[-len(name) :] == self._lower(name))
         return next(own, None) or super().named(name)
 
-    def _lower(self, name: Name) -> Name:
+    def _lower(self, name: TableName) -> TableName:
         return tuple(map(self.folded, name))
 
     def literal(self, text: str) -> str:
@@ -183,7 +183,7 @@ class Spark(Engine):
             )
         return dict(types)
 
-    def kind(self, name: str) -> Kind:
+    def kind(self, name: str) -> TypeFamily:
         return kind_among(_KINDS, name)
 
     def example(self, rows: str, column: str) -> Any:
@@ -207,7 +207,7 @@ class Spark(Engine):
         for records in self.batches(f"select distinct {text} from {rows} comity_rows"):
             yield _parsed([value for (value,) in records], kind)
 
-    def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
+    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
         from comity.steps.tables.arrow import pa, shows_no_value
 
         kind, name = self.example(rows, column).type, new_name()
@@ -229,7 +229,7 @@ class Spark(Engine):
         udf = importlib.import_module("pyspark.sql.functions").pandas_udf(call, "string").asNondeterministic()
         self.connection.udf.register(name, udf)
         self._release_at_end(self.run, f"drop temporary function if exists {name}")
-        return Computed(f"cast({name}({self._text(column, self.columns(rows)[column])}) as {result})")
+        return ComputedColumn(f"cast({name}({self._text(column, self.columns(rows)[column])}) as {result})")
 
     def is_pseudonym(self, text: str) -> str:
         # In Java, `$` also matches before a last line break, and a list of characters is faster than two ranges.
@@ -287,7 +287,7 @@ class Spark(Engine):
     def loaded(self, rows: str) -> object:
         return self.frame(rows).toPandas()
 
-    def find_table(self, name: Name) -> Name | None:
+    def find_table(self, name: TableName) -> TableName | None:
         catalog, table = self.connection.catalog, super().named(name)
         if not catalog.tableExists(table):
             return None
@@ -296,7 +296,7 @@ class Spark(Engine):
         entry = catalog.getTable(table)
         return (entry.name,) if entry.isTemporary else (entry.catalog, *entry.namespace, entry.name)
 
-    def beside(self, name: Name) -> list[str]:
+    def beside(self, name: TableName) -> list[str]:
         listed = self.run(f"show tables in {super().named(name[:-1])}") if name[:-1] else []
         return [table for _, table, is_temporary in listed if not is_temporary]
 
@@ -307,7 +307,7 @@ class Spark(Engine):
             lines[next((n for n, (key, _) in enumerate(lines) if key[:1] in ("", "#")), len(lines)) :]
         )
 
-    def obstacle(self, name: Name) -> str:
+    def obstacle(self, name: TableName) -> str:
         about, cure = (
             self._about(self.named(name)),
             "Use a Delta or Iceberg table, or let Comity create the table",
@@ -325,15 +325,15 @@ class Spark(Engine):
                 return f"{why}, so Spark cannot replace its files atomically. {cure}"
         return ""
 
-    def required(self, name: Name) -> set[str]:
+    def required(self, name: TableName) -> set[str]:
         return {field.name for field in self.connection.table(self.named(name)).schema if not field.nullable}
 
-    def dataset(self, name: Name) -> DatasetForm | None:
+    def dataset(self, name: TableName) -> DatasetLocation | None:
         # The address of a warehouse may hold a password.
         folder = re.sub(r"^\w+:(//)?(.*@)?", "", self.connection.conf.get("spark.sql.warehouse.dir", ""))
         return table_dataset(f"spark://{folder}", *name)
 
-    def create(self, name: Name, query: str) -> None:
+    def create(self, name: TableName, query: str) -> None:
         catalog, table = self.connection.catalog, self.named(name)
         name = (catalog.currentCatalog(), catalog.currentDatabase(), *name)[: 3 - len(name)] + name
         if not catalog.databaseExists(self.named(name[:-1])):
@@ -369,7 +369,7 @@ class Spark(Engine):
 
         self._pending[self._lower(name)] = staging, commit
 
-    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         del columns
         table = self.named(name)
         listed = ", ".join(map(self.quote, types := self.columns(table)))
@@ -398,7 +398,7 @@ class Spark(Engine):
         self._pending[self._lower(name)] = staging, commit
 
     def _acquire_staging(
-        self, name: Name, form: str, *, moves: bool = False
+        self, name: TableName, form: str, *, moves: bool = False
     ) -> tuple[str, Callable[[], None]]:
         """Wait for other writers, and make an empty staging table. The function checks that it is still this one's."""
         hashed, writer = hashlib.sha256(self.folded(name[-1]).encode()).hexdigest()[:16], new_name()
@@ -454,7 +454,7 @@ class Spark(Engine):
                 raise
             return {}
 
-    def _drop_staging(self, name: Name, staging: str, writer: str | None) -> None:
+    def _drop_staging(self, name: TableName, staging: str, writer: str | None) -> None:
         """Drop the staging table of a writer, with the folder that the table does not use: the new or the old one."""
         if not (properties := self._properties(staging)) or properties.get("comity.writer") != writer:
             return
@@ -506,4 +506,4 @@ def _executor_errors() -> Generator[None]:
         raise
 
 
-ENGINE: Final = Spark
+ENGINE: Final = SparkEngine

@@ -56,7 +56,7 @@ from comity.steps.storage.disk.file_system import (
     GROUP,
     PRIVATE,
     SHARED,
-    Modes,
+    PermissionModes,
     copy_rights,
     flush_folder,
     replace,
@@ -65,9 +65,9 @@ from comity.steps.storage.disk.file_system import (
 )
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
+    ContentWriter,
+    InMemoryFile,
     LargeFile,
-    ReadFile,
-    WriteContent,
     copy_of,
     opened_large,
     under_salt,
@@ -88,7 +88,7 @@ from comity.steps.storage.interfaces import FileError, disk_errors, words_of
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
-    from comity.protocol.bodies.execution import Actuation
+    from comity.protocol.bodies.execution import MaterializationRecord
 
 SIDECAR_ENDING: Final = ".comity"
 
@@ -134,7 +134,7 @@ class AssetFolder:
     group: bool = False
 
     @property
-    def _modes(self) -> Modes:
+    def _modes(self) -> PermissionModes:
         own = GROUP if self.group else PRIVATE
         return SHARED if self.shared else own
 
@@ -189,7 +189,7 @@ class AssetFolder:
                 raise ConfigError(f"{part[:80]!r}... is too long for a file name. The limit is {most} bytes.")
         return self.root.joinpath(*parts[:-1], f"{parts[-1]}.{ending}")
 
-    def write(self, path: Path, data: bytes | WriteContent, *, through: Path | None = None) -> None:
+    def write(self, path: Path, data: bytes | ContentWriter, *, through: Path | None = None) -> None:
         """Put a file in place at once: it is written beside its place, flushed to disk and renamed.
 
         Args:
@@ -248,7 +248,7 @@ class AssetFolder:
                 self.write(target, copy_of(OpenFile(source)))
                 copy_rights(target, source)
 
-    def stage(self, path: Path, data: bytes | WriteContent, salt: bytes = b"") -> tuple[Path, WriterLock]:
+    def stage(self, path: Path, data: bytes | ContentWriter, salt: bytes = b"") -> tuple[Path, WriterLock]:
         """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs."""
         beside = _new_staged_path(path)
         with disk_errors(f"Cannot write {path}"):
@@ -577,7 +577,7 @@ def _sidecar_at(path: Path) -> bytes | None:
 
 
 def _has_same_bytes(path: Path, file: VersionFile) -> bool:
-    if isinstance(file, ReadFile) and sealed_at(path) is None:
+    if isinstance(file, InMemoryFile) and sealed_at(path) is None:
         return holds(path, file.data)
     there = _read_or_none(path)
     return there is not None and there.digest == file.digest
@@ -621,7 +621,7 @@ def holds(path: Path, data: bytes) -> bool:
         raise FileError(f"Cannot read {path}: {exc.strerror}") from exc
 
 
-def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
+def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> InMemoryFile | None:
     """Read a regular file into memory, once, and hash it. Returns None if it does not exist.
 
     Links are not followed, and pipes are not waited for, because a shared folder may contain both.
@@ -649,10 +649,10 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
         data = file.read(status.st_size + 1)
     if len(data) > status.st_size:
         raise FileError(f"{path} grew while it was being read.")
-    return ReadFile(path, data, hashlib.sha256(data).hexdigest())
+    return InMemoryFile(path, data, hashlib.sha256(data).hexdigest())
 
 
-def read_whole(path: Path) -> ReadFile | SealedFile | None:
+def read_whole(path: Path) -> InMemoryFile | SealedFile | None:
     """Read a version into memory. A sealed one stays on disk until it is opened. Raises as `read_file`."""
     if (sealed := sealed_at(path)) is not None:
         return sealed
@@ -676,7 +676,7 @@ def read_sidecar(path: Path) -> bytes | None:
     return file.data if file is not None else None
 
 
-def actuation_beside(path: Path) -> Actuation | None:
+def actuation_beside(path: Path) -> MaterializationRecord | None:
     """The actuation in the sidecar of a file; None if there is none that can be read. Nothing in it is verified."""
     try:
         record = actuation_in(read_sidecar(path) or b"")

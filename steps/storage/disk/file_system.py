@@ -23,17 +23,17 @@ _IN_USE_MAX_S: Final = 10.0
 _PAUSE_S: Final = 0.05
 
 
-class Modes(NamedTuple):
+class PermissionModes(NamedTuple):
     """The mode of a new file, and that of a new folder. The umask of the process applies to both."""
 
     file: int
     folder: int
 
 
-PRIVATE: Final = Modes(0o600, 0o700)
+PRIVATE: Final = PermissionModes(0o600, 0o700)
 """Only the owner reads: a table may hold what a permit withholds from everybody else."""
-GROUP: Final = Modes(0o640, 0o750)
-SHARED: Final = Modes(0o644, 0o755)
+GROUP: Final = PermissionModes(0o640, 0o750)
+SHARED: Final = PermissionModes(0o644, 0o755)
 """For the exchange with partners."""
 
 _ACCESS_LISTS: Final = ("system.posix_acl_access", "system.nfs4_acl")

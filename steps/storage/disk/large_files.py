@@ -23,12 +23,12 @@ LARGE_FILE_BYTES: Final = 16 * 1_048_576
 _WAITING_MAX: Final = 8
 """Most writes that wait to be hashed."""
 
-WriteContent: TypeAlias = Callable[[BinaryIO], None]
+ContentWriter: TypeAlias = Callable[[BinaryIO], None]
 """Writes the content of a file into the open file."""
 
 
 @dataclass(frozen=True, slots=True)
-class ReadFile:
+class InMemoryFile:
     """The bytes of a file with their digest (hex), read once. It is their SHA-256, unless it has a `salt`."""
 
     path: Path
@@ -46,7 +46,7 @@ class ReadFile:
         return self.data
 
     @property
-    def content(self) -> bytes | WriteContent:
+    def content(self) -> bytes | ContentWriter:
         """Its content for a copy."""
         return self.data
 
@@ -70,7 +70,7 @@ class LargeFile:
         return self.path
 
     @property
-    def content(self) -> bytes | WriteContent:
+    def content(self) -> bytes | ContentWriter:
         """Its content for a copy."""
         return copy_of(self.opened)
 
@@ -93,7 +93,7 @@ class LargeFile:
         return self.opened.view().read()
 
 
-F = TypeVar("F", ReadFile, LargeFile)
+F = TypeVar("F", InMemoryFile, LargeFile)
 
 
 def under_salt(file: F, salt: bytes) -> F:
@@ -110,7 +110,7 @@ def opened_large(path: Path) -> OpenFile | None:
     return None
 
 
-def copy_of(source: OpenFile) -> WriteContent:
+def copy_of(source: OpenFile) -> ContentWriter:
     """Writes a copy of an open file."""
 
     def write(file: BinaryIO) -> None:

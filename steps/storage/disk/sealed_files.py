@@ -16,15 +16,15 @@ from comity.protocol.exchange.sealing import (
     ENDING,
     HEADING_BYTES_MAX,
     MAGIC,
-    Heading,
+    SealedFileHeader,
     heading_in,
 )
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
+    ContentWriter,
     HashingWriter,
+    InMemoryFile,
     LargeFile,
-    ReadFile,
-    WriteContent,
     copy_of,
     under_salt,
 )
@@ -41,7 +41,7 @@ class SealedFile:
 
     path: Path
     source: OpenFile | bytes = field(repr=False)
-    heading: Heading
+    heading: SealedFileHeader
     digest: str
     size: int
 
@@ -56,11 +56,11 @@ class SealedFile:
         return self.source if isinstance(self.source, bytes) else self.path
 
     @property
-    def content(self) -> bytes | WriteContent:
+    def content(self) -> bytes | ContentWriter:
         """Its content for a copy, still sealed."""
         return self.source if isinstance(self.source, bytes) else copy_of(self.source)
 
-    def opened(self, key: bytes) -> ReadFile:
+    def opened(self, key: bytes) -> InMemoryFile:
         """The plaintext, after its last chunk and its digest were verified.
 
         Raises:
@@ -78,7 +78,7 @@ class SealedFile:
         return plain
 
 
-def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, size: int) -> ReadFile:
+def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, size: int) -> InMemoryFile:
     """The plaintext of a ciphertext, once its last chunk is verified. Raises as `SealedFile.opened`.
 
     The bytes after the first `size` are the salt of its digest.
@@ -106,10 +106,10 @@ def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, si
         raise FileError(f"Cannot read {path}: {exc.strerror or exc}") from exc
     if len(salt) not in (0, CONTENT_SALT_BYTES):
         raise _damaged_error(path)
-    return under_salt(ReadFile(path, plain.getvalue(), hashing.digest), bytes(salt))
+    return under_salt(InMemoryFile(path, plain.getvalue(), hashing.digest), bytes(salt))
 
 
-VersionFile: TypeAlias = ReadFile | LargeFile | SealedFile
+VersionFile: TypeAlias = InMemoryFile | LargeFile | SealedFile
 """The file of a version, as it was found."""
 
 
@@ -169,7 +169,9 @@ def sealed_at(path: Path) -> SealedFile | None:
     return None
 
 
-def sealing(data: bytes, digest: str, heading: Heading, key: bytes, salt: bytes = b"") -> WriteContent:
+def sealing(
+    data: bytes, digest: str, heading: SealedFileHeader, key: bytes, salt: bytes = b""
+) -> ContentWriter:
     """Writes a plaintext with its digest (hex), and the salt of that digest, as a sealed file."""
 
     def write(file: BinaryIO) -> None:
@@ -184,7 +186,7 @@ def sealing(data: bytes, digest: str, heading: Heading, key: bytes, salt: bytes 
     return write
 
 
-class Plaintext(io.BytesIO):
+class PlaintextBuffer(io.BytesIO):
     """A file in memory that takes no more than can be opened again."""
 
     def __init__(self, path: Path, data: bytes = b"") -> None:

@@ -37,7 +37,7 @@ def _forget() -> None:
 os.register_at_fork(after_in_child=_forget)
 
 
-class _Attached:
+class _AttachedConnection:
     """A connection to an attached database. When it is closed, the file is closed, and the engine is idle."""
 
     def __init__(self, engine: Any, path: Path, catalog: str) -> None:
@@ -66,7 +66,7 @@ class _Attached:
 
 def use_all_cores(connection: Any) -> None:
     """Prepare a connection for many rows. Its engine ends with it, so the caller may change other settings, too."""
-    if isinstance(connection, _Attached) and connection.reusable:
+    if isinstance(connection, _AttachedConnection) and connection.reusable:
         connection.reusable = False
         connection.execute("RESET threads")
 
@@ -90,13 +90,15 @@ def connect(duckdb: Any, path: Path, catalog: str, settings: Mapping[str, str], 
     if engine is not None:
         # A new engine says what is wrong, or follows a link that has changed.
         with contextlib.suppress(duckdb.Error):
-            return _Attached(engine.execute(attach), path, name)
+            return _AttachedConnection(engine.execute(attach), path, name)
         engine.close()
     alone = {"threads": "1", **({"async_threads": "0"} if version >= _WITH_ASYNC_THREADS else {})}
     engine = duckdb.connect(":memory:", config={**settings, **alone, "temp_directory": f"{path}.tmp"})
     try:
         # DuckDB keeps the files of an attached database within reach, whatever its version calls its logs.
-        return _Attached(engine.execute(f"{attach}; SET enable_external_access = false"), path, name)
+        return _AttachedConnection(
+            engine.execute(f"{attach}; SET enable_external_access = false"), path, name
+        )
     except BaseException:
         engine.close()
         raise

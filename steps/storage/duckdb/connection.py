@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.file_system import GROUP, PRIVATE, Modes, copy_rights, set_mode
+from comity.steps.storage.disk.file_system import GROUP, PRIVATE, PermissionModes, copy_rights, set_mode
 from comity.steps.storage.duckdb.attaching import connect
 from comity.steps.storage.interfaces import FileError, disk_errors
 
@@ -141,7 +141,7 @@ def transaction(connection: Connection) -> Generator[None]:
 
 
 def _connect_when_free(
-    duckdb: Any, path: Path, deadline: float, busy_max_s: float, modes: Modes, *, writes: bool
+    duckdb: Any, path: Path, deadline: float, busy_max_s: float, modes: PermissionModes, *, writes: bool
 ) -> Connection:
     pause = _PAUSE_S
     while True:
@@ -168,7 +168,7 @@ def _connect_when_free(
         pause = min(2 * pause, _PAUSE_MAX_S)
 
 
-def _connect(duckdb: Any, path: Path, modes: Modes, *, writes: bool) -> Connection:
+def _connect(duckdb: Any, path: Path, modes: PermissionModes, *, writes: bool) -> Connection:
     is_new = writes and not path.exists()
     if is_new:
         with disk_errors(f"Cannot create {path}"):

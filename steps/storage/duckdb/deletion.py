@@ -17,18 +17,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from comity.node.client import NodeClient
-from comity.node.client.governance_schemas import DeletionForm, OldVersion
+from comity.node.client.governance_schemas import DeletionRequest, OutOfDateVersion
 from comity.steps.storage.disk.asset_folder import APART_FOLDER
 from comity.steps.storage.disk.file_system import PRIVATE, flush_folder
 from comity.steps.storage.duckdb import versions
 from comity.steps.storage.duckdb.connection import Connection, catalog_of, opened, transaction
 from comity.steps.storage.generations import generation_of
-from comity.steps.storage.interfaces import FileError, Slot, disk_errors
+from comity.steps.storage.interfaces import AssetPartition, FileError, disk_errors
 from comity.steps.tables.duckdb_types import literal, quoted
 
 
 @dataclass(slots=True)
-class OldTables:
+class OutOfDateTables:
     """The tables of one version.
 
     Attributes:
@@ -37,16 +37,16 @@ class OldTables:
         doubt: why another table may hold its rows. Then nothing of the version is deleted.
     """
 
-    version: OldVersion
+    version: OutOfDateVersion
     tables: dict[Path, list[str]] = field(default_factory=dict[Path, list[str]])
-    slot: Slot = field(default=Slot((), ""))
+    slot: AssetPartition = field(default=AssetPartition((), ""))
     doubt: str = ""
 
     def places(self) -> list[str]:
         return [f"{name} in {database}" for database, names in self.tables.items() for name in names]
 
 
-def old_tables(store: Path, old: Mapping[tuple[str, str, int], OldVersion]) -> list[OldTables]:
+def old_tables(store: Path, old: Mapping[tuple[str, str, int], OutOfDateVersion]) -> list[OutOfDateTables]:
     """The old versions of those partitions that a store has records of. A version may have no table left.
 
     Args:
@@ -55,9 +55,9 @@ def old_tables(store: Path, old: Mapping[tuple[str, str, int], OldVersion]) -> l
     Raises:
         FileError: a database cannot be read.
     """
-    of_slot = defaultdict[tuple[str, str], list[OldTables]](list)
+    of_slot = defaultdict[tuple[str, str], list[OutOfDateTables]](list)
     for key in sorted(old):
-        of_slot[key[:2]].append(OldTables(old[key]))
+        of_slot[key[:2]].append(OutOfDateTables(old[key]))
     apart = (path for path in sorted((store.parent / APART_FOLDER).rglob("*")) if path.name == store.name)
     for database in (store, *apart):
         with opened(database, writes=False) as connection:
@@ -67,11 +67,11 @@ def old_tables(store: Path, old: Mapping[tuple[str, str, int], OldVersion]) -> l
 
 
 def _add_tables(
-    connection: Connection, database: Path, old: Mapping[tuple[str, str], Sequence[OldTables]]
+    connection: Connection, database: Path, old: Mapping[tuple[str, str], Sequence[OutOfDateTables]]
 ) -> None:
-    existing, staged, placed = versions.table_names(connection), dict[str, Slot](), set[str]()
+    existing, staged, placed = versions.table_names(connection), dict[str, AssetPartition](), set[str]()
     for entry in versions.every_entry(connection):
-        slot = Slot.named(entry.asset, entry.partition)
+        slot = AssetPartition.named(entry.asset, entry.partition)
         if entry.number:
             placed.add(entry.name)
         else:
@@ -91,7 +91,7 @@ def _add_tables(
             )
 
 
-def delete_tables(client: NodeClient, old: Sequence[OldTables]) -> int:
+def delete_tables(client: NodeClient, old: Sequence[OutOfDateTables]) -> int:
     """Drop the tables, write their databases anew, and only then have the node sign. Returns the number of tables.
 
     Raises:
@@ -103,11 +103,11 @@ def delete_tables(client: NodeClient, old: Sequence[OldTables]) -> int:
         with disk_errors(f"Cannot rewrite {database}"):
             _write_without(database, here)
     for version in old:
-        client.deleted(DeletionForm(version.version.actuation, "store", len(version.places())))
+        client.deleted(DeletionRequest(version.version.actuation, "store", len(version.places())))
     return sum(len(version.places()) for version in old)
 
 
-def _write_without(database: Path, old: Sequence[OldTables]) -> None:
+def _write_without(database: Path, old: Sequence[OutOfDateTables]) -> None:
     # A connection reaches other files only in this folder.
     file, draft = database.resolve(), Path(f"{database}.tmp", "anew")
     before = file.stat()

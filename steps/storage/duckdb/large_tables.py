@@ -23,7 +23,7 @@ from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
-    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.batches import BatchedTable
     from comity.steps.tables.digest import TableDigest
     from comity.steps.tables.parquet_batches import ParquetTable
 
@@ -66,18 +66,18 @@ class StoredTable:
         return reader_of(relation, _READ_ROWS)
 
 
-def write(connection: Connection, table: Batches) -> tuple[str, TableDigest]:
+def write(connection: Connection, table: BatchedTable) -> tuple[str, TableDigest]:
     """Write a large table into a table that no view shows. Returns the name of the new table, and its digest.
 
     Raises:
         UnwritableError: the rows cannot be had, or the database cannot hold one of them.
     """
     from comity.steps.tables.arrow import pa
-    from comity.steps.tables.digest import LargeDigest, plain_table
-    from comity.steps.tables.original_types import SeenTypes
+    from comity.steps.tables.digest import LargeTableHasher, plain_table
+    from comity.steps.tables.original_types import ColumnTypeCollector
 
     failed: list[BaseException] = []
-    types = SeenTypes(table.schema)
+    types = ColumnTypeCollector(table.schema)
     schema = plain_table(table.schema.empty_table()).schema
 
     def batches(groups: Iterator[Table]) -> Iterator[Any]:
@@ -89,7 +89,7 @@ def write(connection: Connection, table: Batches) -> tuple[str, TableDigest]:
             failed.append(exc)
             raise
 
-    with LargeDigest(table.schema) as digest:
+    with LargeTableHasher(table.schema) as digest:
         groups = digest.through(map(types.seen, table.tables))
         first = next(groups, schema.empty_table())
         _use_little_memory(connection, len(schema), first.nbytes // max(1, first.num_rows))
@@ -104,11 +104,11 @@ def write(connection: Connection, table: Batches) -> tuple[str, TableDigest]:
         return name, digest.result()
 
 
-def digest_of(table: Batches) -> TableDigest:
+def digest_of(table: BatchedTable) -> TableDigest:
     """The digest of a large table that is not written."""
-    from comity.steps.tables.digest import LargeDigest
+    from comity.steps.tables.digest import LargeTableHasher
 
-    with LargeDigest(table.schema) as digest:
+    with LargeTableHasher(table.schema) as digest:
         for _ in digest.through(table.tables):
             pass
         return digest.result()
@@ -130,18 +130,18 @@ def read(
         FileError: the disk refuses the copy.
         UnwritableError: the table has a column type that no version can have.
     """
-    from comity.steps.tables.batches import Batches
-    from comity.steps.tables.digest import LargeDigest
+    from comity.steps.tables.batches import BatchedTable
+    from comity.steps.tables.digest import LargeTableHasher
     from comity.steps.tables.original_types import TypesChangedError, typed_batches
     from comity.steps.tables.parquet_batches import ParquetTable, write_copy
 
     table = StoredTable(connection, table_of(name))
     if folder is None:
-        return None, digest_of(Batches(table.schema, table.tables()))
+        return None, digest_of(BatchedTable(table.schema, table.tables()))
     try:
         with (
             tempfile.TemporaryFile(dir=folder if os.access(folder, os.W_OK) else None) as file,
-            LargeDigest(table.schema) as digest,
+            LargeTableHasher(table.schema) as digest,
         ):
             write_copy(
                 typed_batches(table.schema, digest.through(table.tables()), types), cast("BinaryIO", file)

@@ -14,9 +14,9 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
-from comity.steps.enforcement.checking import Result, require_within, result_in
+from comity.steps.enforcement.checking import TableToCheck, require_within, result_in
 from comity.steps.enforcement.nested_fields import require_flat
 from comity.steps.enforcement.obligations import as_met, withholds
 from comity.steps.storage.dataset_names import table_dataset
@@ -38,7 +38,7 @@ from comity.steps.storage.duckdb.versions import (
     OWN_SCHEMA,
     PARTITION_COLUMN,
     VERSIONS_SCHEMA,
-    Version,
+    VersionEntry,
     rows_of,
     table_of,
     versions_of,
@@ -48,10 +48,10 @@ from comity.steps.storage.generations import generation_of
 from comity.steps.storage.interfaces import (
     TOGETHER_BYTES,
     TOGETHER_MAX,
+    AssetPartition,
     FileError,
     FileMissingError,
     MeasuredVersion,
-    Slot,
     Storage,
     StoredVersion,
 )
@@ -60,9 +60,9 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
-    from comity.steps.storage.disk.large_files import WriteContent
+    from comity.steps.storage.disk.large_files import ContentWriter
     from comity.steps.tables.arrow import Table
-    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.batches import BatchedTable
     from comity.steps.tables.digest import TableDigest
     from comity.steps.tables.parquet_batches import ParquetTable
 
@@ -95,7 +95,7 @@ class PreparedTable:
         restricted: nothing is taken out of a table that the work has written.
     """
 
-    table: Table | Batches
+    table: Table | BatchedTable
     types: str = ""
     beyond: UnwritableError | None = None
     restricted: None = None
@@ -114,21 +114,21 @@ class StagedTable:
     made.
     """
 
-    slot: Slot
+    slot: AssetPartition
     name: str
     digest: TableDigest
     beyond: UnwritableError | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class KeptTable:
+class LoadedTable:
     """A version as it was read, once: its entry with the sidecar, its rows, and their digest.
 
     `table`: the rows of a large version are in a copy that only this process has, or None if only the digest is wanted.
     `types`: the types that the table had before the database kept it, as text. A large version has them already.
     """
 
-    version: Version
+    version: VersionEntry
     table: Table | ParquetTable | None
     digest: TableDigest
     types: str
@@ -141,22 +141,26 @@ class KeptTable:
 
 
 @dataclass(frozen=True, slots=True)
-class _Change:
+class _Transaction:
     """A transaction, and the state that several changes within it share."""
 
     connection: Connection
     placed: set[tuple[str, ...]] = field(default_factory=set[tuple[str, ...]])
     """The assets whose names were checked."""
-    moved: dict[tuple[str, ...], Slot] = field(default_factory=dict[tuple[str, ...], Slot])
+    moved: dict[tuple[str, ...], AssetPartition] = field(
+        default_factory=dict[tuple[str, ...], AssetPartition]
+    )
     """One slot of each asset whose view has to be made again."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Ahead:
+class _ReadAheadBuffer:
     """Slots that are about to be read, and versions that were read ahead. Each version is returned once."""
 
-    wanted: list[Slot]
-    read: dict[Slot, KeptTable | None] = field(default_factory=dict[Slot, "KeptTable | None"])
+    wanted: list[AssetPartition]
+    read: dict[AssetPartition, LoadedTable | None] = field(
+        default_factory=dict[AssetPartition, "LoadedTable | None"]
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,26 +179,26 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     versions: int = 0
     busy_max_s: float = BUSY_MAX_S
     group: bool = False
-    change: _Change | None = field(default=None, repr=False, compare=False)
-    ahead: _Ahead | None = field(default=None, repr=False, compare=False)
+    change: _Transaction | None = field(default=None, repr=False, compare=False)
+    ahead: _ReadAheadBuffer | None = field(default=None, repr=False, compare=False)
 
     def apart(self, way: str) -> DuckDBStorage:
         path = self.path.parent / APART_FOLDER / way / self.path.name
         return replace(self, path=path, versions=0, group=False, ahead=None)
 
-    def dataset(self, slot: Slot) -> DatasetForm | None:
+    def dataset(self, slot: AssetPartition) -> DatasetLocation | None:
         view = view_of(slot.path)
         return table_dataset(f"duckdb://{self.path.absolute()}", self.path.stem, view.schema, view.name)
 
-    def expecting(self, slots: Sequence[Slot]) -> DuckDBStorage:
-        return replace(self, ahead=_Ahead(list(slots)))
+    def expecting(self, slots: Sequence[AssetPartition]) -> DuckDBStorage:
+        return replace(self, ahead=_ReadAheadBuffer(list(slots)))
 
     @contextmanager
     def together(self) -> Generator[DuckDBStorage]:
         with self._transaction() as change:
             yield replace(self, change=change)
 
-    def require_place(self, *slots: Slot) -> None:
+    def require_place(self, *slots: AssetPartition) -> None:
         for slot in slots:
             if not slot.partition.isprintable():
                 raise ConfigError(
@@ -207,7 +211,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 for slot in {slot.path: slot for slot in slots}.values():
                     duckdb_versions.require_place(connection, slot, _now_ms() - _LEFT_OVER_MS)
 
-    def unsettled(self, slots: Sequence[Slot]) -> list[Slot]:
+    def unsettled(self, slots: Sequence[AssetPartition]) -> list[AssetPartition]:
         if not self.path.exists():
             return []
         with self._opened(writes=False) as connection:
@@ -219,7 +223,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             }
         return [slot for slot in slots if slot.partition in staged[slot.name]]
 
-    def prepare(self, table: Table | Batches) -> PreparedTable:
+    def prepare(self, table: Table | BatchedTable) -> PreparedTable:
         from comity.steps.tables.batches import in_batches
         from comity.steps.tables.digest import plain_table
         from comity.steps.tables.original_types import types_of
@@ -238,7 +242,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def adopt(self, written: WrittenTable, permitted: PermittedOutput | None = None) -> PreparedTable:
         from comity.steps.enforcement.restriction import nested_columns, restricted
-        from comity.steps.tables.batches import Batches, first_batches, whole
+        from comity.steps.tables.batches import BatchedTable, first_batches, whole
 
         path = Path(written.path)
         if not path.exists():
@@ -253,15 +257,15 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             schema, rows = table.schema, table.tables()
             first, rest = first_batches(rows)
             if rest is None or path.resolve() == self.path.resolve():
-                cells = whole(Batches(schema, chain(first, rows)))
+                cells = whole(BatchedTable(schema, chain(first, rows)))
             else:
                 # The connection has to be free for the next query.
                 rows.close()
-                cells = Batches(schema, self._rows_written(path, source))
+                cells = BatchedTable(schema, self._rows_written(path, source))
             if permitted is None:
                 return self.prepare(cells)
             try:
-                require_within(Result(schema.names, table.tables, "written"), permitted)
+                require_within(TableToCheck(schema.names, table.tables, "written"), permitted)
             except UnwritableError as exc:
                 # Rows stay in a database file even after their table is dropped. So this table is never written.
                 return replace(self.prepare(cells), beyond=exc)
@@ -274,7 +278,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         with opened(path, writes=False, busy_max_s=self.busy_max_s) as connection:
             yield from StoredTable(connection, source).tables()
 
-    def stage(self, slot: Slot, prepared: PreparedTable) -> StagedTable:
+    def stage(self, slot: AssetPartition, prepared: PreparedTable) -> StagedTable:
         self._require_catalog(slot)
         if prepared.beyond is not None:
             return StagedTable(slot, "", _digest_of(prepared.table), prepared.beyond)
@@ -298,7 +302,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             if staged.digest.media_type != TABLE_MEDIA_TYPE:
                 # The next reader finds out whether somebody else has changed the table since it was written.
                 stored = StoredTable(connection, table_of(staged.name))
-                result = Result(stored.schema.names, stored.tables)
+                result = TableToCheck(stored.schema.names, stored.tables)
                 return _verified(staged, result, stored, permitted, declared)
             table = rows_of(connection, table_of(staged.name))
         if table_digest(table) != staged.digest:
@@ -309,40 +313,40 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     def describe(self, staged: StagedTable) -> MeasuredVersion:
         return MeasuredVersion(staged.digest.digest, staged.digest.size, staged.digest.media_type, 0, [])
 
-    def shared_file(self, staged: StagedTable, prepared: PreparedTable) -> WriteContent:
-        from comity.steps.tables.batches import Batches
+    def shared_file(self, staged: StagedTable, prepared: PreparedTable) -> ContentWriter:
+        from comity.steps.tables.batches import BatchedTable
         from comity.steps.tables.original_types import typed
         from comity.steps.tables.parquet_batches import write_table
 
         def write(file: BinaryIO) -> None:
-            if not isinstance(prepared.table, Batches):
+            if not isinstance(prepared.table, BatchedTable):
                 write_table(typed(prepared.table, prepared.types), file)
                 return
             with self._opened(writes=False) as connection:
                 stored = StoredTable(connection, table_of(staged.name))
-                write_table(Batches(stored.schema, stored.tables()), file)
+                write_table(BatchedTable(stored.schema, stored.tables()), file)
 
         return write
 
-    def promote(self, slot: Slot, staged: StagedTable, sidecar: bytes) -> None:
+    def promote(self, slot: AssetPartition, staged: StagedTable, sidecar: bytes) -> None:
         with self._transaction() as change:
             is_there = self._put_in_place(change, slot, staged.name, sidecar)
             duckdb_versions.take_away(change.connection, staged.name)
         if not is_there:
             raise FileError(f"The staged data for {slot.words()} is no longer in {self.path}.")
 
-    def put(self, slot: Slot, prepared: PreparedTable) -> None:
+    def put(self, slot: AssetPartition, prepared: PreparedTable) -> None:
         # Without a policy, no record covers the staged versions, so old ones can be deleted.
         self._sweep(slot, "")
         self.promote(slot, self.stage(slot, prepared), b"")
 
-    def finish(self, slot: Slot, staged: StoredVersion[KeptTable], sidecar: bytes) -> None:
+    def finish(self, slot: AssetPartition, staged: StoredVersion[LoadedTable], sidecar: bytes) -> None:
         name = staged.content.version.name
         with self._transaction() as change:
             self._put_in_place(change, slot, name, sidecar)
             duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
 
-    def _put_in_place(self, change: _Change, slot: Slot, name: str, sidecar: bytes) -> bool:
+    def _put_in_place(self, change: _Transaction, slot: AssetPartition, name: str, sidecar: bytes) -> bool:
         """Put a version in place. Returns whether it is in place, now or before, or a later version has followed it."""
         new = generation_of(sidecar)
         versions = versions_of(change.connection, slot, sidecars=False)
@@ -361,7 +365,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         change.moved[slot.path] = slot
         return True
 
-    def put_back(self, slot: Slot, digest: str) -> bool:
+    def put_back(self, slot: AssetPartition, digest: str) -> bool:
         if not self.path.exists():
             return False
         with self._opened(writes=True) as connection:
@@ -381,10 +385,10 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 return True
         return False
 
-    def sweep(self, slot: Slot, staged: StoredVersion[KeptTable]) -> None:
+    def sweep(self, slot: AssetPartition, staged: StoredVersion[LoadedTable]) -> None:
         self._sweep(slot, staged.content.version.name)
 
-    def _sweep(self, slot: Slot, name: str) -> None:
+    def _sweep(self, slot: AssetPartition, name: str) -> None:
         """Delete a staged version if it is older than any write lasts; without a name, all such of the slot."""
         with self._transaction() as change:
             duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
@@ -398,7 +402,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     def leave(self, staged: StagedTable) -> None:
         """Do nothing: the database does not record whether the writer of a staged version still runs."""
 
-    def find(self, slot: Slot, words: str) -> StoredVersion[KeptTable]:
+    def find(self, slot: AssetPartition, words: str) -> StoredVersion[LoadedTable]:
         kept = self.current(slot)
         if kept is None:
             raise FileMissingError(
@@ -407,11 +411,11 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             )
         return self._stored_version(kept)
 
-    def _stored_version(self, kept: KeptTable) -> StoredVersion[KeptTable]:
+    def _stored_version(self, kept: LoadedTable) -> StoredVersion[LoadedTable]:
         digest, where = kept.digest, f"{kept.version.name} in {self.path}"
         return StoredVersion(kept, digest.digest, digest.size, where, kept.version.sidecar, digest.media_type)
 
-    def current(self, slot: Slot) -> KeptTable | None:
+    def current(self, slot: AssetPartition) -> LoadedTable | None:
         """The current version of a slot, read once; None if there is none. The slots expected next are read with it.
 
         Raises:
@@ -428,7 +432,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 self._read_ahead(connection, self.ahead, slot)
             return kept
 
-    def _read_ahead(self, connection: Connection, ahead: _Ahead, after: Slot) -> None:
+    def _read_ahead(self, connection: Connection, ahead: _ReadAheadBuffer, after: AssetPartition) -> None:
         if after in ahead.wanted:
             del ahead.wanted[: ahead.wanted.index(after) + 1]
         size = 0
@@ -443,14 +447,14 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             ahead.read[slot] = kept
             size += kept.digest.size if kept is not None else 0
 
-    def unfinished(self, slot: Slot) -> Iterator[StoredVersion[KeptTable]]:
+    def unfinished(self, slot: AssetPartition) -> Iterator[StoredVersion[LoadedTable]]:
         """Small versions are read together, because opening the database takes longer than reading them.
 
         Versions that are gone or cannot be read are skipped.
         """
-        left: list[Version] | None = None
+        left: list[VersionEntry] | None = None
         while self.path.exists() and left != []:
-            tables, size = list[KeptTable](), 0
+            tables, size = list[LoadedTable](), 0
             with self._opened(writes=False) as connection:
                 staged = _only_staged(_versions(connection, slot))
                 left = staged[-NEXT_MAX:] if left is None else [entry for entry in left if entry in staged]
@@ -461,14 +465,14 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                         size += kept.digest.size
             yield from map(self._stored_version, tables)
 
-    def _read_or_none(self, connection: Connection, version: Version) -> KeptTable | None:
+    def _read_or_none(self, connection: Connection, version: VersionEntry) -> LoadedTable | None:
         try:
             with translated(self.path):
                 return _read_version(connection, version, None)
         except (FileError, UnwritableError):
             return None
 
-    def _require_catalog(self, slot: Slot) -> None:
+    def _require_catalog(self, slot: AssetPartition) -> None:
         """Refuse a database file with the name of the asset's schema, or of Comity's. DuckDB would confuse them."""
         schema, catalog = view_of(slot.path).schema, catalog_of(self.path)
         for name in (OWN_SCHEMA, VERSIONS_SCHEMA, schema):
@@ -484,31 +488,31 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return opened(self.path, writes=writes, busy_max_s=self.busy_max_s, group=self.group)
 
     @contextmanager
-    def _transaction(self) -> Generator[_Change]:
+    def _transaction(self) -> Generator[_Transaction]:
         """Open a transaction for one change, or use the transaction of `together`."""
         if self.change is not None:
             yield self.change
             return
         with self._opened(writes=True) as connection, transaction(connection):
             duckdb_versions.make(connection)
-            change = _Change(connection)
+            change = _Transaction(connection)
             yield change
             for slot in change.moved.values():
                 duckdb_versions.show(connection, slot)
 
 
-def _digest_of(table: Table | Batches) -> TableDigest:
-    from comity.steps.tables.batches import Batches
+def _digest_of(table: Table | BatchedTable) -> TableDigest:
+    from comity.steps.tables.batches import BatchedTable
     from comity.steps.tables.digest import table_digest
 
-    return duckdb_large.digest_of(table) if isinstance(table, Batches) else table_digest(table)
+    return duckdb_large.digest_of(table) if isinstance(table, BatchedTable) else table_digest(table)
 
 
 def _write_table(connection: Connection, prepared: PreparedTable) -> tuple[str, TableDigest]:
     """Write the rows of a new version. Returns the name of its table, and its digest."""
-    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.batches import BatchedTable
 
-    if isinstance(prepared.table, Batches):
+    if isinstance(prepared.table, BatchedTable):
         return duckdb_large.write(connection, prepared.table)
     with ThreadPoolExecutor(max_workers=1) as beside_the_disk:
         hashing = beside_the_disk.submit(_digest_of, prepared.table)
@@ -517,40 +521,44 @@ def _write_table(connection: Connection, prepared: PreparedTable) -> tuple[str, 
         return name, hashing.result()
 
 
-def _versions(connection: Connection, slot: Slot) -> list[Version]:
+def _versions(connection: Connection, slot: AssetPartition) -> list[VersionEntry]:
     """All versions of a slot; empty if the database has no tables for versions."""
     return versions_of(connection, slot) if duckdb_versions.are_here(connection) else []
 
 
-def _read_current(connection: Connection, slot: Slot, folder: Path) -> KeptTable | None:
+def _read_current(connection: Connection, slot: AssetPartition, folder: Path) -> LoadedTable | None:
     version = _current_among(_versions(connection, slot))
     return _read_version(connection, version, folder) if version is not None else None
 
 
-def _read_version(connection: Connection, version: Version, folder: Path | None) -> KeptTable:
+def _read_version(connection: Connection, version: VersionEntry, folder: Path | None) -> LoadedTable:
     """Read a version. Without a folder for the copy, only the digest of a large version is read."""
     from comity.steps.tables.digest import table_digest
 
     types = duckdb_versions.types_of(connection, version.name)
     if version.is_large:
         table, digest = duckdb_large.read(connection, version.name, folder, types)
-        return KeptTable(version, table, digest, types)
+        return LoadedTable(version, table, digest, types)
     table = rows_of(connection, table_of(version.name))
-    return KeptTable(version, table, table_digest(table), types)
+    return LoadedTable(version, table, table_digest(table), types)
 
 
-def _current_among(versions: list[Version]) -> Version | None:
+def _current_among(versions: list[VersionEntry]) -> VersionEntry | None:
     return next((entry for entry in reversed(versions) if entry.number and not entry.rolled_back), None)
 
 
-def _only_staged(versions: list[Version]) -> list[Version]:
+def _only_staged(versions: list[VersionEntry]) -> list[VersionEntry]:
     """Those of all versions of a slot that are staged and not in place."""
     placed = {version.name for version in versions if version.number}
     return [version for version in versions if version.name not in placed]
 
 
 def _verified(
-    staged: StagedTable, result: Result, table: Table, permitted: PermittedOutput, declared: DeclaredColumns
+    staged: StagedTable,
+    result: TableToCheck,
+    table: Table,
+    permitted: PermittedOutput,
+    declared: DeclaredColumns,
 ) -> MeasuredVersion:
     names = require_within(result, permitted)
     digest, rows = staged.digest, len(table)

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
-from comity.steps.storage.duckdb.storage import DuckDBStorage, KeptTable, WrittenTable
+from comity.steps.storage.duckdb.storage import DuckDBStorage, LoadedTable, WrittenTable
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import StoredVersion
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
@@ -60,7 +60,7 @@ class DuckDB(Store):
             " use comity.Files with an `exchange`."
         )
 
-    def parsed(self, found: StoredVersion[KeptTable], *, partners: bool) -> object:
+    def parsed(self, found: StoredVersion[LoadedTable], *, partners: bool) -> object:
         del partners
         return found.content.parsed()
 

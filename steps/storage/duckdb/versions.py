@@ -31,7 +31,7 @@ from comity.steps.storage.disk.large_files import FILE_BYTES_MAX
 from comity.steps.storage.duckdb.attaching import use_all_cores
 from comity.steps.storage.duckdb.connection import Connection, asked
 from comity.steps.storage.generations import generation_of, number_after
-from comity.steps.storage.interfaces import FileError, Slot
+from comity.steps.storage.interfaces import AssetPartition, FileError
 from comity.steps.tables.duckdb_types import literal, quoted
 
 OWN_SCHEMA: Final = "comity"
@@ -71,7 +71,7 @@ _Row: TypeAlias = tuple[str, str, str, str, int, bool, bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
+class VersionEntry:
     """One version: the name of its table, its slot, the digest that it was staged with, its number and its sidecar."""
 
     name: str
@@ -171,7 +171,7 @@ def make(connection: Connection) -> None:
     connection.execute(f"INSERT INTO {OWN_SCHEMA}.form VALUES (?)", [FORM])  # noqa: S608  # our own name
 
 
-def versions_of(connection: Connection, slot: Slot, *, sidecars: bool = True) -> list[Version]:
+def versions_of(connection: Connection, slot: AssetPartition, *, sidecars: bool = True) -> list[VersionEntry]:
     """All versions of a slot: first the staged versions, the oldest first, then the others by number.
 
     The tables for versions have to exist (`are_here`, `make`).
@@ -190,18 +190,18 @@ def versions_of(connection: Connection, slot: Slot, *, sidecars: bool = True) ->
         slot.partition,
     )
     try:
-        return [Version(*row) for row in msgspec.convert(rows, list[_Row])]
+        return [VersionEntry(*row) for row in msgspec.convert(rows, list[_Row])]
     except msgspec.ValidationError as exc:
         raise FileError(
             f"{OWN_SCHEMA}.versions contains a row for {slot.words()} that Comity did not write: {exc}"
         ) from None
 
 
-def every_entry(connection: Connection) -> Iterator[Version]:
+def every_entry(connection: Connection) -> Iterator[VersionEntry]:
     """The entries of all slots, one by one. The connection serves nothing else meanwhile."""
     columns = f"{_COLUMNS}, coalesce({_SIDECAR}, {_NO_SIDECAR})"
     rows = connection.execute(f"SELECT {columns} FROM {OWN_SCHEMA}.versions")  # noqa: S608  # our own names
-    return (Version(*row) for row in iter(rows.fetchone, None))
+    return (VersionEntry(*row) for row in iter(rows.fetchone, None))
 
 
 def staged_partitions(connection: Connection, asset: str) -> set[str]:
@@ -214,7 +214,9 @@ def staged_partitions(connection: Connection, asset: str) -> set[str]:
     return {str(partition) for (partition,) in rows}
 
 
-def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, exist: bool = False) -> None:
+def require_place(
+    connection: Connection, slot: AssetPartition, staged_after_ms: int, *, exist: bool = False
+) -> None:
     """Check that an asset can be shown under its name.
 
     Args:
@@ -288,7 +290,7 @@ def types_of(connection: Connection, name: str) -> str:
     return str(rows[0][0] or "") if rows else ""
 
 
-def add_staged(connection: Connection, slot: Slot, name: str, digest: str, now_ms: int) -> None:
+def add_staged(connection: Connection, slot: AssetPartition, name: str, digest: str, now_ms: int) -> None:
     """Record the slot that a staged table belongs to."""
     connection.execute(
         f"INSERT INTO {OWN_SCHEMA}.versions VALUES (?, ?, ?, ?, 0, FALSE, ''::BLOB, ?, 0)",  # noqa: S608  # our own name
@@ -316,7 +318,12 @@ def rows_of(connection: Connection, source: str) -> Any:
 
 
 def put_in_place(
-    connection: Connection, slot: Slot, versions: Sequence[Version], version: Version, kept: int, now_ms: int
+    connection: Connection,
+    slot: AssetPartition,
+    versions: Sequence[VersionEntry],
+    version: VersionEntry,
+    kept: int,
+    now_ms: int,
 ) -> None:
     """Make a staged version the current one: number it, and keep `kept` versions before it.
 
@@ -344,7 +351,7 @@ def put_in_place(
         _delete_oldest(connection, slot, kept)
 
 
-def put_back(connection: Connection, slot: Slot, version: Version, kept: int) -> None:
+def put_back(connection: Connection, slot: AssetPartition, version: VersionEntry, kept: int) -> None:
     """Make an earlier version the current one again. The versions after it are rolled back."""
     connection.execute(
         f"UPDATE {OWN_SCHEMA}.versions SET rolled_back = number > ? WHERE asset = ? AND partition = ? AND number >= ?",  # noqa: S608  # our own name
@@ -354,7 +361,7 @@ def put_back(connection: Connection, slot: Slot, version: Version, kept: int) ->
     _delete_oldest(connection, slot, kept)
 
 
-def _delete_oldest(connection: Connection, slot: Slot, kept: int) -> None:
+def _delete_oldest(connection: Connection, slot: AssetPartition, kept: int) -> None:
     """Delete the oldest versions if more than `kept` exist, separately for earlier and for rolled-back versions."""
     versions = [entry for entry in versions_of(connection, slot, sidecars=False) if entry.number]
     before = [entry for entry in versions if not entry.rolled_back][:-1]
@@ -372,7 +379,7 @@ def take_away(connection: Connection, name: str, number: int = 0) -> None:
         connection.execute(f"DROP TABLE IF EXISTS {table_of(name)}")
 
 
-def sweep(connection: Connection, slot: Slot, name: str, staged_before_ms: int) -> None:
+def sweep(connection: Connection, slot: AssetPartition, name: str, staged_before_ms: int) -> None:
     """Delete versions of a slot that were staged before a time: the one with this name, or all if the name is empty."""
     old = asked(
         connection,
@@ -387,7 +394,7 @@ def sweep(connection: Connection, slot: Slot, name: str, staged_before_ms: int) 
         take_away(connection, str(old_name))
 
 
-def show(connection: Connection, slot: Slot) -> None:
+def show(connection: Connection, slot: AssetPartition) -> None:
     """Make the view of an asset again."""
     shown = view_of(slot.path)
     if _is_taken(connection, shown, by_views=False):
@@ -398,7 +405,7 @@ def show(connection: Connection, slot: Slot) -> None:
     connection.execute(f"CREATE OR REPLACE VIEW {shown.sql} AS {_view_query(connection, slot)}")
 
 
-def _view_query(connection: Connection, slot: Slot) -> str:
+def _view_query(connection: Connection, slot: AssetPartition) -> str:
     counted = asked(
         connection,
         f"WITH counts AS (SELECT partition, arg_max(name, number) AS name FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name

@@ -26,7 +26,7 @@ from typing import Any, Final
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sidecar import salt_in
 from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_ENDING
-from comity.steps.storage.disk.large_files import ReadFile, WriteContent, under_salt
+from comity.steps.storage.disk.large_files import ContentWriter, InMemoryFile, under_salt
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_in
 from comity.steps.storage.exchange.location import copies_among
 from comity.steps.storage.generations import digest_in
@@ -78,7 +78,7 @@ class BucketExchange:
             files, root = self._opened()
             _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
 
-    def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
+    def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
         digest = digest_in(sidecar)
         if digest is None:
             raise FileError(
@@ -172,7 +172,7 @@ class BucketExchange:
             files, root = self._opened()
             return _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
 
-    def read(self, name: str, bytes_max: int) -> tuple[ReadFile | SealedFile, bytes] | None:
+    def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
         where = self.where(name)
         for _ in range(READS_MAX):
             beside = self.sidecar(name)
@@ -191,7 +191,7 @@ class BucketExchange:
                 if sealed is not None:
                     return sealed, beside
                 return under_salt(
-                    ReadFile(Path(name), data, hashlib.sha256(data).hexdigest()), salt_in(beside)
+                    InMemoryFile(Path(name), data, hashlib.sha256(data).hexdigest()), salt_in(beside)
                 ), beside
         raise FileError(
             f"The data for {where} is missing, or was replaced during each of {READS_MAX} attempts to read"
@@ -293,7 +293,7 @@ def _texts(value: object) -> Iterator[str]:
             yield from _texts(entry)
 
 
-def _upload(files: Any, path: str, data: bytes | WriteContent) -> None:
+def _upload(files: Any, path: str, data: bytes | ContentWriter) -> None:
     """Upload bytes in pieces. The object appears, or replaces the one before, when all have arrived."""
     file = files.open(path, "wb", block_size=PIECE_BYTES)
     try:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from comity.node.client import NodeClient
-from comity.node.client.governance_schemas import EVERYBODY, DeletionForm, OldVersion
+from comity.node.client.governance_schemas import EVERYBODY, DeletionRequest, OutOfDateVersion
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.storage.disk.asset_folder import sidecar_of
 from comity.steps.storage.disk.file_system import flush_folder
@@ -23,7 +23,11 @@ from comity.steps.storage.interfaces import FileError, disk_errors
 
 
 def delete_copies(
-    client: NodeClient, shared: SharedLocations, names: Sequence[str], own: Path, old: Sequence[OldVersion]
+    client: NodeClient,
+    shared: SharedLocations,
+    names: Sequence[str],
+    own: Path,
+    old: Sequence[OutOfDateVersion],
 ) -> int:
     """Delete the copies of old versions of one partition in all locations, and tell the node. Returns their number.
 
@@ -43,7 +47,7 @@ def delete_copies(
     for old_version in old:
         # The record says that no copy is left anywhere.
         if shared.locations.keys() >= set(old_version.copied_to):
-            client.deleted(DeletionForm(old_version.actuation, "exchange", deleted[old_version]))
+            client.deleted(DeletionRequest(old_version.actuation, "exchange", deleted[old_version]))
     if unseen := sorted({member for copy in old for member in copy.copied_to} - shared.locations.keys()):
         whom = ", ".join("all partners" if member == EVERYBODY else member for member in unseen)
         raise FileError(
@@ -55,10 +59,10 @@ def delete_copies(
 
 
 def _delete_everywhere(
-    shared: SharedLocations, names: Sequence[str], old: Sequence[OldVersion]
-) -> Counter[OldVersion]:
+    shared: SharedLocations, names: Sequence[str], old: Sequence[OutOfDateVersion]
+) -> Counter[OutOfDateVersion]:
     """A location that refuses keeps no other copy from being deleted. Raises the first refusal at the end."""
-    deleted, refusals = Counter[OldVersion](), list[FileError]()
+    deleted, refusals = Counter[OutOfDateVersion](), list[FileError]()
     for exchange in shared.locations.values():
         for name in names:
             try:
@@ -83,7 +87,7 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
         )
 
 
-def _delete(exchange: Exchange, name: str, old: Sequence[OldVersion]) -> Iterator[OldVersion]:
+def _delete(exchange: Exchange, name: str, old: Sequence[OutOfDateVersion]) -> Iterator[OutOfDateVersion]:
     """Delete the copy under one name if it is old, and the old bytes that a bucket has kept. Yields their versions."""
     record = actuation_in(exchange.sidecar(name) or b"")
     slot = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None

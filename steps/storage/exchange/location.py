@@ -34,7 +34,7 @@ from comity.steps.storage.disk.asset_folder import (
 )
 from comity.steps.storage.disk.file_names import slot_of_file
 from comity.steps.storage.disk.file_system import PRIVATE
-from comity.steps.storage.disk.large_files import ReadFile, WriteContent, copy_of, under_salt
+from comity.steps.storage.disk.large_files import ContentWriter, InMemoryFile, copy_of, under_salt
 from comity.steps.storage.disk.locks import folder_lock
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.generations import digest_in, generation_of
@@ -69,7 +69,7 @@ class Exchange(Protocol):
         """Look whether a copy could be written now, and write nothing. Raises: FileError: it could not."""
         ...
 
-    def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
+    def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
         """Replace a copy and its sidecar. Readers get the old version or the new one."""
         ...
 
@@ -77,7 +77,7 @@ class Exchange(Protocol):
         """The sidecar of a copy; None if there is none."""
         ...
 
-    def read(self, name: str, bytes_max: int) -> tuple[ReadFile | SealedFile, bytes] | None:
+    def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
         """A copy with its sidecar, read once; None if there is no copy.
 
         Raises:
@@ -99,7 +99,7 @@ def name_of(path: Sequence[str], partition: str, ending: str) -> str:
 
 
 @contextlib.contextmanager
-def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | WriteContent | None]:
+def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | ContentWriter | None]:
     """As `copying_alone`. Yields the file's content; None if a later version has replaced it meanwhile.
 
     Args:
@@ -124,7 +124,7 @@ def copying_alone(own: Path) -> Generator[None]:
             yield
 
 
-def _large_content(own: Path, sidecar: bytes) -> WriteContent | None:
+def _large_content(own: Path, sidecar: bytes) -> ContentWriter | None:
     """Writes a copy of the large file in a place; None if another version is there."""
     with folder_lock(own.parent):
         return copy_of(OpenFile(own)) if read_sidecar(own) == sidecar else None
@@ -161,7 +161,7 @@ class FolderExchange:
         if slot := slot_of_file(Path(name), FORMATS):
             require_no_alias(self.root / name, "/".join(slot[0][1:]), slot[1])
 
-    def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
+    def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
         self._require_no_alias(name)
         place, path, digest = AssetFolder(self.root, shared=True), self.root / name, digest_in(sidecar)
         coming = _next_sidecar_path(path, digest) if digest is not None else None
@@ -176,7 +176,7 @@ class FolderExchange:
     def sidecar(self, name: str) -> bytes | None:
         return read_sidecar(self.root / name)
 
-    def read(self, name: str, bytes_max: int) -> tuple[ReadFile | SealedFile, bytes] | None:
+    def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
         # The size of a CSV file says little about the memory that its table takes: the parser keeps the limit.
         del bytes_max
         path = self.root / name
@@ -225,9 +225,9 @@ def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
         )
 
 
-def _salted(file: ReadFile | SealedFile, sidecar: bytes) -> ReadFile | SealedFile:
+def _salted(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMemoryFile | SealedFile:
     """A copy whose digest has the sidecar's salt. A sealed copy has its salt inside."""
-    return under_salt(file, salt_in(sidecar)) if isinstance(file, ReadFile) else file
+    return under_salt(file, salt_in(sidecar)) if isinstance(file, InMemoryFile) else file
 
 
 def _next_sidecars(path: Path, digest: str) -> Iterator[bytes]:

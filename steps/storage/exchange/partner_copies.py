@@ -24,16 +24,16 @@ from typing import Final
 from urllib.parse import quote
 
 from comity.node.client import (
+    CodedReason,
     NodeClient,
     NodeError,
     NotFoundError,
-    PublishedForm,
-    RefusalForm,
-    ReleaseAnswer,
-    ReleaseForm,
-    TermForm,
+    PublicationRequest,
+    RefusalRequest,
+    ReleaseRequest,
+    ReleaseResponse,
 )
-from comity.node.client.governance_schemas import KeptResults, OldVersion, copy_codes
+from comity.node.client.governance_schemas import OutOfDateVersion, RetainedVersions, copy_codes
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
 from comity.protocol.serialization.identifiers import pattern_matches
@@ -45,7 +45,7 @@ from comity.steps.storage.disk.asset_folder import (
     results_folder,
     version_with,
 )
-from comity.steps.storage.disk.large_files import WriteContent
+from comity.steps.storage.disk.large_files import ContentWriter
 from comity.steps.storage.disk.locks import delete_staged
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.exchange.deletion import delete_copies
@@ -90,7 +90,7 @@ class CopyOutcome:
     """
 
     given: WildcardCopy | None = None
-    refused: Sequence[TermForm] = ()
+    refused: Sequence[CodedReason] = ()
 
 
 NOT_PUBLISHED: Final = CopyOutcome()
@@ -134,8 +134,8 @@ class PartnerCopies:
         if not local:
             self.note_due()
         wildcard: WildcardCopy | None = None
-        refused: list[TermForm] = []
-        old: set[OldVersion] = set()
+        refused: list[CodedReason] = []
+        old: set[OutOfDateVersion] = set()
         # A file is copied from its place only while it has this sidecar.
         is_sealed = data is None and sealed_at(self.own) is not None
         for member, exchange in self.shared.locations.items():
@@ -165,13 +165,13 @@ class PartnerCopies:
         """Have the next read of the asset make its copies again."""
         self._note(b"")
 
-    def make_approved(self, client: NodeClient, kept: KeptResults) -> tuple[bool, list[TermForm]]:
+    def make_approved(self, client: NodeClient, kept: RetainedVersions) -> tuple[bool, list[CodedReason]]:
         """Give each recipient the newest approved version. Returns whether a copy was made, and why others were not.
 
         Raises:
             FileError: the disk or a location refuses.
         """
-        copied, refused = False, list[TermForm]()
+        copied, refused = False, list[CodedReason]()
         for member, exchange in self.shared.locations.items():
             for actuation, digest in (
                 (approval.version, approval.digest) for approval in kept.approved if approval.to == member
@@ -185,7 +185,7 @@ class PartnerCopies:
                         f"the approved version {actuation[:16]} is no longer stored here, so the asset must"
                         " be materialized again"
                     )
-                    lacking: Sequence[TermForm] = [TermForm("copy_outdated", message=gone)]
+                    lacking: Sequence[CodedReason] = [CodedReason("copy_outdated", message=gone)]
                     if file is not None:
                         self._require_reachable(client, actuation, member)
                         sidecar, lacking = self._ask_and_keep_results(
@@ -211,15 +211,15 @@ class PartnerCopies:
         *,
         copying: bool = True,
         sealed: bool = False,
-        old: set[OldVersion] | None = None,
-    ) -> tuple[bytes, Sequence[TermForm]]:
+        old: set[OutOfDateVersion] | None = None,
+    ) -> tuple[bytes, Sequence[CodedReason]]:
         """The sidecar for a member's copy of a version, or why the member may not get one. Keeps the results.
 
         Args:
             old: gets the version before, if its copy is to be deleted.
         """
         before = self._result_digests()
-        answer = _ask_release(client, ReleaseForm(actuation, member, copying, sealed))
+        answer = _ask_release(client, ReleaseRequest(actuation, member, copying, sealed))
         if answer.old is not None and old is not None:
             old.add(answer.old)
         if answer.kept is not None:
@@ -232,7 +232,7 @@ class PartnerCopies:
                     delete_staged(results_folder(self.own) / digest)
         if answer.allowed:
             return decoded_sidecar(answer.sidecar), ()
-        return b"", answer.causes or [TermForm("copy_undecided", {"member": member})]
+        return b"", answer.causes or [CodedReason("copy_undecided", {"member": member})]
 
     def _result_digests(self) -> set[str]:
         return {file.name for file in results_folder(self.own).glob("[0-9a-f]" * 64)}
@@ -252,10 +252,10 @@ class PartnerCopies:
         try:
             self.shared.locations[member].require_reachable(self.name)
         except FileError as exc:
-            if _ask_release(client, ReleaseForm(actuation, member)).allowed:
+            if _ask_release(client, ReleaseRequest(actuation, member)).allowed:
                 raise self._note_failure(exc) from exc
 
-    def _write(self, exchange: Exchange, content: bytes | WriteContent, sidecar: bytes) -> None:
+    def _write(self, exchange: Exchange, content: bytes | ContentWriter, sidecar: bytes) -> None:
         try:
             exchange.write(self.name, content, sidecar)
         except FileError as exc:
@@ -294,7 +294,7 @@ class PartnerCopies:
         classes: Sequence[str] = ()
         try:
             classes = client.published(
-                PublishedForm(actuation, copy, exchange.address, wildcard)
+                PublicationRequest(actuation, copy, exchange.address, wildcard)
             ).data_classes
         except NodeError as exc:
             if wildcard:
@@ -325,7 +325,7 @@ def published_by(patterns: Sequence[str], name: str) -> str | None:
     return next((pattern for pattern in patterns if pattern_matches(f"*/{pattern}", f"*/{name}")), None)
 
 
-def _ask_release(client: NodeClient, form: ReleaseForm) -> ReleaseAnswer:
+def _ask_release(client: NodeClient, form: ReleaseRequest) -> ReleaseResponse:
     """Whether a member may get a copy of a version. Without an answer it may not."""
     member = form.member
     try:
@@ -334,13 +334,15 @@ def _ask_release(client: NodeClient, form: ReleaseForm) -> ReleaseAnswer:
         if isinstance(exc, NotFoundError) and exc.message == HTTPStatus.NOT_FOUND.phrase:
             # A node of an earlier release has no such path, and says it in these words. Its policy has no releases.
             # Any other 404 allows nothing: a proxy's, or that of a node which does not hold the version.
-            return ReleaseAnswer(True)
+            return ReleaseResponse(True)
         who = "all members" if member == EVERYBODY else member
         message = (
             f"no decision could be obtained on releasing it to {who} ({exc}); the next run that reads the"
             " asset will try again"
         )
-        return ReleaseAnswer(False, causes=[TermForm("copy_undecided", {"member": member}, message=message)])
+        return ReleaseResponse(
+            False, causes=[CodedReason("copy_undecided", {"member": member}, message=message)]
+        )
 
 
 def _actuation_id(sidecar: bytes | None) -> bytes | None:
@@ -356,8 +358,8 @@ def _digest(sidecar: bytes) -> bytes:
 
 
 def tell_not_copied(
-    client: NodeClient, form: RefusalForm, copies: Iterable[CopyOutcome]
-) -> tuple[str, list[TermForm]]:
+    client: NodeClient, form: RefusalRequest, copies: Iterable[CopyOutcome]
+) -> tuple[str, list[CodedReason]]:
     """Tell the node why partners get no copy of an asset. Returns a sentence and the causes; both empty if they do.
 
     Args:

@@ -26,7 +26,7 @@ _NO_STORES: Final = frozenset({"memory", "http", "https", "data", "dir", "local"
 """Protocols of `fsspec` that keep nothing for others, or cannot be written."""
 
 
-class _UnsetError(ConfigError):
+class _UnsetVariableError(ConfigError):
     """A variable that a setting names is not set."""
 
 
@@ -89,7 +89,7 @@ def _protocols() -> frozenset[str]:
 
 def locations_setting(value: Any, info: Any) -> Any:
     """A validator of pydantic for `exchange`. Variables that are set are looked at now, and again in each run."""
-    with contextlib.suppress(_UnsetError):
+    with contextlib.suppress(_UnsetVariableError):
         shared_locations(value, {}, setting=info.field_name)
     plain = isinstance(value, (str, Path)) and not hasattr(value, "get_value")
     return location(info.field_name, value) if plain and str(value) else value
@@ -153,7 +153,7 @@ def _resolved(value: Any) -> Any:
 def _variable(name: str) -> str:
     value = os.environ.get(name)
     if value is None:
-        raise _UnsetError(
+        raise _UnsetVariableError(
             f"The environment variable {name} is required for the exchange with partners, but it is not set."
         )
     return value

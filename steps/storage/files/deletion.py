@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from comity.node.client import NodeClient
-from comity.node.client.governance_schemas import DeletionForm, OldVersion
+from comity.node.client.governance_schemas import DeletionRequest, OutOfDateVersion
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     VERSIONS_FOLDER,
@@ -21,12 +21,12 @@ from comity.steps.storage.disk.file_system import flush_folder
 from comity.steps.storage.disk.locks import folder_lock, salt_of
 from comity.steps.storage.interfaces import FileError
 
-Key = tuple[str, str, int]
+VersionKey = tuple[str, str, int]
 """Asset, partition and generation. The records of a version in several coalitions have the same."""
 
 
 @dataclass(slots=True)
-class OldFiles:
+class OutOfDateFiles:
     """The files of one version in a folder.
 
     Attributes:
@@ -35,7 +35,7 @@ class OldFiles:
         doubt: why the sidecars may not tell which files are old. Then nothing of the version is deleted.
     """
 
-    version: OldVersion
+    version: OutOfDateVersion
     paths: list[Path] = field(default_factory=list[Path])
     results: list[Path] = field(default_factory=list[Path])
     doubt: str = ""
@@ -54,7 +54,7 @@ class OldFiles:
         try:
             for path in (*self.results, *self.paths):
                 files += self._unlink(path, path)
-            client.deleted(DeletionForm(self.version.actuation, "store", files))
+            client.deleted(DeletionRequest(self.version.actuation, "store", files))
             for path in self.paths:
                 self._unlink(path, sidecar_of(path))
         except OSError as exc:
@@ -75,13 +75,13 @@ class OldFiles:
             return True
 
 
-def key_of(version: OldVersion) -> Key:
+def key_of(version: OutOfDateVersion) -> VersionKey:
     return version.asset, version.partition, version.generation
 
 
 def old_files(
-    root: Path, old: Mapping[Key, OldVersion], waiting: Collection[tuple[str, str, str]]
-) -> list[OldFiles]:
+    root: Path, old: Mapping[VersionKey, OutOfDateVersion], waiting: Collection[tuple[str, str, str]]
+) -> list[OutOfDateFiles]:
     """The old versions of those partitions that a folder has files of. A version may have no file left.
 
     Args:
@@ -90,9 +90,9 @@ def old_files(
     Raises:
         FileError: a folder cannot be listed.
     """
-    of_slot: dict[tuple[str, str], list[OldFiles]] = {}
+    of_slot: dict[tuple[str, str], list[OutOfDateFiles]] = {}
     for version in sorted(old.values(), key=key_of):
-        of_slot.setdefault(key_of(version)[:2], []).append(OldFiles(version))
+        of_slot.setdefault(key_of(version)[:2], []).append(OutOfDateFiles(version))
     seen: set[tuple[str, str]] = set()
     for path in beside_sidecars(root):
         key = _key_at(path)
@@ -109,7 +109,7 @@ def old_files(
     return [files for slot in sorted(seen) for files in of_slot[slot]]
 
 
-def _key_at(path: Path) -> Key | None:
+def _key_at(path: Path) -> VersionKey | None:
     actuation = actuation_beside(path)
     return (actuation.asset, actuation.partition, actuation.generation) if actuation is not None else None
 
@@ -118,7 +118,7 @@ def _is_in_place(path: Path) -> bool:
     return path.parent.name not in (NEXT_FOLDER, VERSIONS_FOLDER)
 
 
-def _doubt(path: Path, old: OldFiles) -> str:
+def _doubt(path: Path, old: OutOfDateFiles) -> str:
     """Why the sidecar of a file in place may be stale: a write without a record, or a staged one. Otherwise empty."""
     if path in old.paths and _is_in_place(path) and old.version.may_be_replaced:
         return (

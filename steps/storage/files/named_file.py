@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import ClassVar, Self
 
 from comity.node.client import PermittedOutput
-from comity.node.client.step_schemas import DatasetForm
+from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.enforcement.obligations import limits
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared_columns import DeclaredColumns
@@ -18,14 +18,14 @@ from comity.steps.storage.exchange.location import FolderExchange
 from comity.steps.storage.files.storage import FilesStorage, StagedFile
 from comity.steps.storage.files.store import Files, PartnerInput
 from comity.steps.storage.input_asset import StoredAsset
-from comity.steps.storage.interfaces import MeasuredVersion, Slot
+from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
 from comity.steps.storage.samples_and_previews import is_kept_apart
 from comity.steps.storage.store import VERSIONS_MAX
 from comity.steps.tables.formats import unwritable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamedTable(FilesStorage):
+class NamedTableStorage(FilesStorage):
     """A table in a file whose name does not follow from its asset."""
 
     in_parts: ClassVar[bool] = False
@@ -34,19 +34,19 @@ class NamedTable(FilesStorage):
     def apart(self, way: str) -> Self:
         return replace(self, place=self.place.apart(way)) if is_kept_apart(way) else self
 
-    def path(self, slot: Slot) -> Path:
+    def path(self, slot: AssetPartition) -> Path:
         del slot
         return self.place.root / self.name
 
-    def _prepare_path(self, slot: Slot) -> Path:
+    def _prepare_path(self, slot: AssetPartition) -> Path:
         return self.path(slot)
 
-    def dataset(self, slot: Slot) -> DatasetForm | None:
+    def dataset(self, slot: AssetPartition) -> DatasetLocation | None:
         return file_dataset(self.path(slot))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamedBytes(NamedTable):
+class NamedBytesStorage(NamedTableStorage):
     """A file that is not read as a table. It is made whole, or not at all."""
 
     media_type: str
@@ -74,7 +74,7 @@ def require_whole(permitted: PermittedOutput) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamedFile(Files):
+class NamedFileStore(Files):
     """One file in the folder `base`, whichever asset it is. A partner's copy lies there with its sidecar.
 
     Attributes:
@@ -99,8 +99,8 @@ class NamedFile(Files):
     def in_place(self) -> FilesStorage:
         place = AssetFolder(Path(self.base), shared=False, versions=self.versions)
         if self.bytes_of:
-            return NamedBytes(place, self.form, self.narrows, name=self.name, media_type=self.bytes_of)
-        return NamedTable(place, self.form, self.narrows, name=self.name)
+            return NamedBytesStorage(place, self.form, self.narrows, name=self.name, media_type=self.bytes_of)
+        return NamedTableStorage(place, self.form, self.narrows, name=self.name)
 
     def own(self, name: str, path: Sequence[str]) -> StoredAsset:
         # The next writer says how many versions are kept. A reader deletes none.

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from comity.node.client import NodeClient
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sealing import MAGIC, Heading, secret_id
+from comity.protocol.exchange.sealing import MAGIC, SealedFileHeader, secret_id
 from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.storage.disk.asset_folder import (
@@ -35,7 +35,7 @@ from comity.steps.storage.disk.asset_folder import (
     results_folder,
     unfinished,
 )
-from comity.steps.storage.disk.large_files import FILE_BYTES_MAX, ReadFile
+from comity.steps.storage.disk.large_files import FILE_BYTES_MAX, InMemoryFile
 from comity.steps.storage.disk.locks import folder_lock
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at, sealed_in, sealing
 from comity.steps.storage.exchange.bucket import BucketExchange
@@ -49,7 +49,7 @@ _BESIDE: Final = (VERSIONS_FOLDER, NEXT_FOLDER, RESULTS_FOLDER)
 _PICKLE_BYTES: Final = 256
 """A sealed value begins within these first bytes of its pickle."""
 
-OnProgress = Callable[[str, int, int], object]
+ProgressCallback = Callable[[str, int, int], object]
 
 
 @dataclass(slots=True)
@@ -62,7 +62,7 @@ class SealingResult:
 
 
 @dataclass(slots=True)
-class Sealer:
+class InPlaceSealer:
     """Seals the versions of one member that a policy seals, with the earlier and staged ones beside them."""
 
     client: NodeClient
@@ -70,7 +70,7 @@ class Sealer:
     secret: bytes = field(repr=False)
     done: SealingResult = field(default_factory=SealingResult)
 
-    def seal(self, place: str, on_progress: OnProgress) -> SealingResult:
+    def seal(self, place: str, on_progress: ProgressCallback) -> SealingResult:
         """Seal a folder or a bucket.
 
         Raises:
@@ -89,9 +89,9 @@ class Sealer:
                 _require_no_values(Path(where))
         return self.done
 
-    def _to_seal(self, where: str, sidecars: list[bytes], *, is_clear: bool) -> Actuation | None:
+    def _to_seal(self, where: str, sidecars: list[bytes], *, is_clear: bool) -> MaterializationRecord | None:
         """A version among some of one partition that a policy seals; None if there is none."""
-        bodies: dict[str, Actuation] = {}
+        bodies: dict[str, MaterializationRecord] = {}
         for sidecar in sidecars:
             if record := actuation_in(sidecar):
                 bodies[decode_sidecar(sidecar).actuation.hex()] = record[1]
@@ -116,12 +116,14 @@ class Sealer:
                 with _noting_problems(self.done):
                     self._seal_file(file, actuation, recorded if file == path else None)
 
-    def _seal_file(self, path: Path, actuation: Actuation, recorded: Actuation | None) -> None:
+    def _seal_file(
+        self, path: Path, actuation: MaterializationRecord, recorded: MaterializationRecord | None
+    ) -> None:
         if sealed_at(path) is not None:
             self.done.already += 1
         elif os.path.lexists(path):
             before = path.lstat()
-            if not isinstance(file := read_whole(path), ReadFile):
+            if not isinstance(file := read_whole(path), InMemoryFile):
                 return
             if recorded is not None and recorded.content.digest.hex() != file.digest:
                 # It was changed, or written in audit mode. No key would be given for it.
@@ -192,9 +194,11 @@ def _folder(where: str) -> Path:
     return Path(where)
 
 
-def _sealed(file: ReadFile, actuation: Actuation, secret: bytes) -> bytes:
+def _sealed(file: InMemoryFile, actuation: MaterializationRecord, secret: bytes) -> bytes:
     """A file in its sealed form, which was opened once: it is about to replace the only plaintext."""
-    heading = Heading(actuation.asset, secret_id(secret) + bytes.fromhex(file.digest), actuation.partition)
+    heading = SealedFileHeader(
+        actuation.asset, secret_id(secret) + bytes.fromhex(file.digest), actuation.partition
+    )
     sealed = io.BytesIO()
     sealing(file.data, file.digest, heading, heading.key(secret), file.salt)(sealed)
     again = sealed_in(file.path, sealed.getvalue())
@@ -221,7 +225,7 @@ def _replace(path: Path, before: os.stat_result, data: bytes) -> None:
     AssetFolder(path.parent, shared=False).write(path, write, through=partial)
 
 
-def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: OnProgress) -> SealingResult:
+def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: ProgressCallback) -> SealingResult:
     """Replace each sealed file below a folder by its plaintext. It needs no node, and no sidecar.
 
     Raises:

@@ -16,10 +16,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast
 
-from comity.node.client.step_schemas import DatasetForm
-from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, MAGIC, Heading, salted
+from comity.node.client.step_schemas import DatasetLocation
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, MAGIC, SealedFileHeader, salted
 from comity.protocol.exchange.sidecar import with_salt
-from comity.steps.enforcement.checking import Result, require_within, result_in
+from comity.steps.enforcement.checking import TableToCheck, require_within, result_in
 from comity.steps.enforcement.column_names import groups_for, replaced_names
 from comity.steps.enforcement.obligations import as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
@@ -37,17 +37,17 @@ from comity.steps.storage.disk.asset_folder import (
     writer_has_ended,
 )
 from comity.steps.storage.disk.large_files import (
+    ContentWriter,
     HashingWriter,
+    InMemoryFile,
     LargeFile,
-    ReadFile,
-    WriteContent,
     copy_of,
     opened_large,
 )
 from comity.steps.storage.disk.local_paths import require_room
 from comity.steps.storage.disk.locks import WriterLock, delete_staged
 from comity.steps.storage.disk.sealed_files import (
-    Plaintext,
+    PlaintextBuffer,
     SealedFile,
     VersionFile,
     require_sealable,
@@ -57,23 +57,23 @@ from comity.steps.storage.generations import actuation_in
 from comity.steps.storage.interfaces import (
     NO_KEY,
     TOGETHER_BYTES,
+    AssetPartition,
     FileError,
     FileMissingError,
     MeasuredVersion,
-    Slot,
     Storage,
     StoredVersion,
     WrittenFile,
     disk_errors,
 )
-from comity.steps.tables.formats import MEDIA_TYPES, Format, UnwritableError, unwritable
+from comity.steps.tables.formats import MEDIA_TYPES, FileFormat, UnwritableError, unwritable
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
     from comity.steps.enforcement.restriction import RestrictedTable
     from comity.steps.tables.arrow import Table
-    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.batches import BatchedTable
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +92,9 @@ class PreparedFile:
     data: bytes
     adopted: bool = False
     beyond: UnwritableError | None = None
-    parts: WriteContent | None = None
+    parts: ContentWriter | None = None
     restricted: RestrictedTable | None = None
-    sealed: tuple[Heading, bytes] | None = field(default=None, repr=False)
+    sealed: tuple[SealedFileHeader, bytes] | None = field(default=None, repr=False)
     salt: bytes = field(default=b"", repr=False)
 
     @property
@@ -170,12 +170,12 @@ class FormattedFile:
     """
 
     file: VersionFile
-    form: Format
+    form: FileFormat
     is_left: bool = False
-    opened: ReadFile | None = None
+    opened: InMemoryFile | None = None
 
     @property
-    def plain(self) -> ReadFile | LargeFile:
+    def plain(self) -> InMemoryFile | LargeFile:
         """The file for a parser. Raises: FileError: it is sealed, and was not opened."""
         if not isinstance(self.file, SealedFile):
             return self.file
@@ -207,7 +207,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     """
 
     place: AssetFolder
-    form: Format
+    form: FileFormat
     narrows: bool | None = None
 
     in_parts: ClassVar[bool] = True
@@ -216,26 +216,26 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def apart(self, way: str) -> Self:
         return replace(self, place=self.place.apart(way))
 
-    def path(self, slot: Slot) -> Path:
+    def path(self, slot: AssetPartition) -> Path:
         """The file of a slot. Raises as `AssetFolder.path`."""
         return self.place.path(slot.path, slot.partition, self.form)
 
-    def _prepare_path(self, slot: Slot) -> Path:
+    def _prepare_path(self, slot: AssetPartition) -> Path:
         """Return the file to write a slot to. Raises `FileError` if that would overwrite another slot."""
         self.place.prepare_partition(slot.path, slot.partition)
         path = self.path(slot)
         require_no_alias(path, slot.name, slot.partition)
         return path
 
-    def dataset(self, slot: Slot) -> DatasetForm | None:
+    def dataset(self, slot: AssetPartition) -> DatasetLocation | None:
         """The file of an asset, or the folder of its partitions."""
         return file_dataset(self.place.root.joinpath(*slot.path) if slot.partition else self.path(slot))
 
-    def require_place(self, *slots: Slot) -> None:
+    def require_place(self, *slots: AssetPartition) -> None:
         for slot in slots:
             require_room(self.path(slot))
 
-    def prepare(self, table: Table | Batches) -> PreparedFile:
+    def prepare(self, table: Table | BatchedTable) -> PreparedFile:
         from comity.steps.tables.arrow import table_bytes
         from comity.steps.tables.batches import in_batches, whole
         from comity.steps.tables.parquet_batches import write_parquet
@@ -280,7 +280,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         cells, is_csv = written_cells(large or whole.data, self.form), self.form == "csv"
         try:
             require_within(
-                result_in(cells, "written") if is_csv else Result(cells.columns, cells.rows_of, "written"),
+                result_in(cells, "written")
+                if is_csv
+                else TableToCheck(cells.columns, cells.rows_of, "written"),
                 permitted,
             )
         except UnwritableError:
@@ -293,13 +295,13 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         # Metadata, unused categories and the bytes between pages may hold withheld data. No check sees these parts.
         return self.prepare(restricted(cells, as_met(permitted)).table)
 
-    def to_seal(self, prepared: PreparedFile, heading: Heading, key: bytes) -> PreparedFile:
+    def to_seal(self, prepared: PreparedFile, heading: SealedFileHeader, key: bytes) -> PreparedFile:
         return replace(prepared, sealed=(heading, key))
 
     def to_salt(self, prepared: PreparedFile) -> PreparedFile:
         return replace(prepared, salt=secrets.token_bytes(CONTENT_SALT_BYTES))
 
-    def stage(self, slot: Slot, prepared: PreparedFile) -> StagedFile:
+    def stage(self, slot: AssetPartition, prepared: PreparedFile) -> StagedFile:
         path, data, salt = self._prepare_path(slot), prepared.data, prepared.salt
         # First put an earlier recorded version in place, if its writer did not. It is the version before this one.
         self.place.finish(path)
@@ -313,9 +315,11 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             beside, lock = self.place.stage(path, data, salt)
             return StagedFile(path, beside, prepared, salted(hashing.result().hexdigest(), salt), lock)
 
-    def _staged_sealed(self, path: Path, prepared: PreparedFile, heading: Heading, key: bytes) -> StagedFile:
+    def _staged_sealed(
+        self, path: Path, prepared: PreparedFile, heading: SealedFileHeader, key: bytes
+    ) -> StagedFile:
         """Stage a file sealed. Its plaintext stays in memory, where `verify` reads it."""
-        plain = Plaintext(path, prepared.data)
+        plain = PlaintextBuffer(path, prepared.data)
         with HashingWriter(plain) as hashing:
             if prepared.parts is not None:
                 prepared.parts(cast("BinaryIO", hashing))
@@ -327,7 +331,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return StagedFile(path, beside, replace(prepared, data=data), digest, lock, None, _state_of(beside))
 
     def _staged_in_parts(
-        self, path: Path, write: WriteContent, salt: bytes
+        self, path: Path, write: ContentWriter, salt: bytes
     ) -> tuple[Path, WriterLock, LargeFile]:
         """Stage a large file. It is written and hashed once, at the same time."""
         digests: list[str] = []
@@ -363,11 +367,11 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 declared.subject,
             }
             texts = csv_summary(data, wanted, adopted=adopted)
-            result = Result(texts.names, lambda some: [texts.some.select(some)])
+            result = TableToCheck(texts.names, lambda some: [texts.some.select(some)])
             schema, rows = None, texts.rows
         else:
             table = ParquetTable(large.opened if large is not None else data)
-            result, schema, rows = Result(table.columns, table.rows_of), table.schema, len(table)
+            result, schema, rows = TableToCheck(table.columns, table.rows_of), table.schema, len(table)
             check_names(result.names)
             if adopted:
                 for _ in table.tables():
@@ -380,7 +384,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def describe(self, staged: StagedFile) -> MeasuredVersion:
         return MeasuredVersion(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())
 
-    def shared_file(self, staged: StagedFile, prepared: PreparedFile) -> WriteContent:
+    def shared_file(self, staged: StagedFile, prepared: PreparedFile) -> ContentWriter:
         def write(file: BinaryIO) -> None:
             with disk_errors(f"Cannot read {staged.beside}"):
                 copy_of(OpenFile(staged.beside))(file)
@@ -388,7 +392,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
         return write
 
-    def promote(self, slot: Slot, staged: StagedFile, sidecar: bytes) -> None:
+    def promote(self, slot: AssetPartition, staged: StagedFile, sidecar: bytes) -> None:
         del slot
         if not self.place.promote(
             staged.path, staged.beside, with_salt(sidecar, staged.prepared.salt_beside)
@@ -396,7 +400,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             raise FileError(f"The staged data for {staged.path} no longer exists.")
         staged.lock.release()
 
-    def put_back(self, slot: Slot, digest: str) -> bool:
+    def put_back(self, slot: AssetPartition, digest: str) -> bool:
         path = self.path(slot)
         self.place.finish(path)
         current = read_own(path)
@@ -409,12 +413,12 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def leave(self, staged: StagedFile) -> None:
         staged.lock.leave()
 
-    def put(self, slot: Slot, prepared: PreparedFile) -> None:
+    def put(self, slot: AssetPartition, prepared: PreparedFile) -> None:
         path = self._prepare_path(slot)
         self.place.finish(path)
         self.place.write(path, prepared.parts or prepared.data)
 
-    def find(self, slot: Slot, words: str) -> StoredVersion[FormattedFile]:
+    def find(self, slot: AssetPartition, words: str) -> StoredVersion[FormattedFile]:
         path = self.path(slot)
         recovered = self.place.finish(path)
         file = self._read(path)
@@ -426,7 +430,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         version = FormattedFile(file, self.form).as_version(str(path), read_sidecar(path) or b"")
         return replace(version, recovered=recovered)
 
-    def unfinished(self, slot: Slot) -> Iterator[StoredVersion[FormattedFile]]:
+    def unfinished(self, slot: AssetPartition) -> Iterator[StoredVersion[FormattedFile]]:
         for beside in unfinished(self.path(slot))[-NEXT_MAX:]:
             # Check this before the node is asked: a running writer may get its record only after the answer.
             is_left = writer_has_ended(beside, time.time())
@@ -437,7 +441,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def _read(self, path: Path) -> VersionFile | None:
         return read_whole(path) if self.form == "csv" else read_own(path)
 
-    def finish(self, slot: Slot, staged: StoredVersion[FormattedFile], sidecar: bytes) -> None:
+    def finish(self, slot: AssetPartition, staged: StoredVersion[FormattedFile], sidecar: bytes) -> None:
         sidecar = with_salt(sidecar, staged.content.file.salt)
         if self._is_unrecorded_duplicate(slot, staged.content.file, sidecar):
             self.sweep(slot, staged)
@@ -446,7 +450,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         else:
             self.place.promote_copy(self.path(slot), staged.content.file, sidecar)
 
-    def _is_unrecorded_duplicate(self, slot: Slot, file: VersionFile, sidecar: bytes) -> bool:
+    def _is_unrecorded_duplicate(self, slot: AssetPartition, file: VersionFile, sidecar: bytes) -> bool:
         """Whether a staged file has the plaintext of the version in place, under a seal that no record names."""
         record, seal = actuation_in(sidecar), file.heading.seal if isinstance(file, SealedFile) else None
         if record is None or seal == record[1].seal:
@@ -455,14 +459,14 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         is_sealed_in_place = seal is not None and seal.endswith(record[1].content.digest)
         return there is not None and there.digest == file.digest and not is_sealed_in_place
 
-    def sweep(self, slot: Slot, staged: StoredVersion[FormattedFile]) -> None:
+    def sweep(self, slot: AssetPartition, staged: StoredVersion[FormattedFile]) -> None:
         del slot
         if staged.content.is_left:
             with contextlib.suppress(OSError):
                 delete_staged(staged.content.file.path)
 
 
-def written_cells(file: OpenFile | bytes, form: Format) -> Any:
+def written_cells(file: OpenFile | bytes, form: FileFormat) -> Any:
     """The cells of a file that the work has made, without the row numbers of pandas. Cells of CSV stay texts.
 
     Raises:

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from comity.node.client import NodeClient, NotFoundError
-from comity.node.client.governance_schemas import OldVersion
+from comity.node.client.governance_schemas import OutOfDateVersion
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, AssetSlot, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, parts_of
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import PARTITION_PREFIX
-from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, LargeFile, ReadFile, opened_large
+from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, InMemoryFile, LargeFile, opened_large
 from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.exchange.deletion import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, name_of
@@ -32,15 +32,15 @@ from comity.steps.storage.exchange.partner_copies import (
 from comity.steps.storage.exchange.settings import Locations, SharedLocations, shared_locations
 from comity.steps.storage.files.storage import FilesStorage, FormattedFile
 from comity.steps.storage.interfaces import (
+    AssetPartition,
     FileError,
     FileMissingError,
-    Slot,
     StoredVersion,
     WrittenFile,
     words_of,
 )
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
-from comity.steps.tables.formats import FORMATS, Format
+from comity.steps.tables.formats import FORMATS, FileFormat
 
 PARTNER_BYTES_MAX: Final = 536_870_912
 """A partner's table in memory, unless configured: a few compressed bytes may stand for any number of values."""
@@ -59,7 +59,7 @@ class PartnerInput:
     name: str
     exchange: Exchange
     bytes_max: int
-    only: Mapping[Format, str] | None = None
+    only: Mapping[FileFormat, str] | None = None
     partners: bool = True
 
     def find(self, partition: str) -> StoredVersion[FormattedFile]:
@@ -133,7 +133,7 @@ class Files(Store):
         object.__setattr__(self, "base", Path(local_path("base", self.base)).absolute())
 
     @property
-    def form(self) -> Format:
+    def form(self) -> FileFormat:
         return FORMATS[self.format]
 
     @property
@@ -150,7 +150,7 @@ class Files(Store):
         return not locations.keys().isdisjoint((AssetName.of_id(name).member, EVERYBODY))
 
     def parsed(self, found: StoredVersion[FormattedFile], *, partners: bool) -> object:
-        from comity.steps.tables.arrow import ReadBounds, parse_table
+        from comity.steps.tables.arrow import ReadLimits, parse_table
         from comity.steps.tables.parquet_batches import ParquetTable
 
         content, file = found.content, found.content.plain
@@ -159,7 +159,7 @@ class Files(Store):
         is_large = content.form == "parquet" and file.size >= LARGE_FILE_BYTES
         if is_large and content.opened is not None and not partners:
             return ParquetTable(file.data)
-        bounds = ReadBounds(self.partner_bytes_max, found.rows) if partners else None
+        bounds = ReadLimits(self.partner_bytes_max, found.rows) if partners else None
         # CSV has no types of Arrow: pandas guesses them.
         return parse_table(file.data, content.form, as_arrow=content.form == "parquet", bounds=bounds)
 
@@ -184,7 +184,7 @@ class Files(Store):
                     return ParquetTable(large)
         return Store.described(self, value)
 
-    def copies(self, member: str, slot: Slot) -> PartnerCopies | None:
+    def copies(self, member: str, slot: AssetPartition) -> PartnerCopies | None:
         pattern = published_by(self.publish, slot.name)
         if pattern is None:
             return None
@@ -205,7 +205,11 @@ class Files(Store):
         )
 
     def copy_if_due(
-        self, client: Callable[[], NodeClient], member: str, slot: Slot, found: StoredVersion[FormattedFile]
+        self,
+        client: Callable[[], NodeClient],
+        member: str,
+        slot: AssetPartition,
+        found: StoredVersion[FormattedFile],
     ) -> CopyOutcome:
         """Make the partners' copies of an own version that was read, if they were interrupted or refused before."""
         file = found.content.file
@@ -217,7 +221,7 @@ class Files(Store):
         with contextlib.suppress(FileError):
             if copies.are_due(found.sidecar, recovered=found.recovered):
                 # Publish the version that was read, not the current file: a later version may have replaced it.
-                data = file.data if isinstance(file, ReadFile) else None
+                data = file.data if isinstance(file, InMemoryFile) else None
                 return copies.make(client(), found.actuation, data, found.sidecar)
         return NOT_PUBLISHED
 
@@ -242,7 +246,7 @@ class Files(Store):
         copied, results = list[str](), client.kept_results()
         for kept in takewhile(lambda _: time.monotonic() < deadline, results):
             name = AssetName.of_id(kept.asset)
-            slot = Slot(name.written_parts, kept.partition)
+            slot = AssetPartition(name.written_parts, kept.partition)
             copies = self.copies(name.member, slot)
             try:
                 if copies is not None and copies.own.exists():
@@ -256,18 +260,21 @@ class Files(Store):
 
     def _delete_old_copies(self, client: NodeClient, deadline: float) -> Iterator[str]:
         """Delete the copies that are out of date, also of assets that are no longer published. Yields the problems."""
-        shared, slots = self._locations(self.exchange), defaultdict[AssetSlot, dict[int, OldVersion]](dict)
+        shared, slots = (
+            self._locations(self.exchange),
+            defaultdict[AssetPartitionKey, dict[int, OutOfDateVersion]](dict),
+        )
         if not shared.locations:
             return
         # A node of an earlier release has no such versions.
         with contextlib.suppress(NotFoundError):
             for version in client.out_of_date("exchange"):
-                slots[AssetSlot(version.asset, version.partition)][version.generation] = version
+                slots[AssetPartitionKey(version.asset, version.partition)][version.generation] = version
         # Deletions that cannot be signed come again in each call. In a fixed order, they could use up all its time.
         shuffled = random.sample(list(slots.items()), len(slots))
         for (asset_id, partition), old in takewhile(lambda _: time.monotonic() < deadline, shuffled):
             asset = AssetName.of_id(asset_id)
-            member, slot = asset.member, Slot(asset.written_parts, partition)
+            member, slot = asset.member, AssetPartition(asset.written_parts, partition)
             try:
                 names = [name_of([member, *slot.path], partition, form) for form in FORMATS.values()]
                 own, places = self.in_place.path(slot), product(shared.locations.values(), names)

@@ -8,12 +8,18 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.credentials import Chain, bound_problem, read_chain, ticket_for, widened
+from comity.attestation.authority.credentials import (
+    CredentialChain,
+    bound_problem,
+    read_chain,
+    ticket_for,
+    widened,
+)
 from comity.attestation.authority.findings import Finding
 from comity.attestation.evaluation.approvals import approvals_for
-from comity.protocol.bodies.execution import Item, ItemClass, Observation
+from comity.protocol.bodies.execution import Observation, OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import AuthorityClass, Credential, Taxonomy
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -33,7 +39,7 @@ def held(world: World, *records: SignedRecord) -> dict[bytes, VerifiedRecord[Any
     return {i: record for i, record in found.items() if record is not None}
 
 
-def read(world: World, last: SignedRecord, *above: SignedRecord, t: int = START) -> Chain | Finding:
+def read(world: World, last: SignedRecord, *above: SignedRecord, t: int = START) -> CredentialChain | Finding:
     return read_chain(last.id, held(world, last, *above), world[INSTITUTE].holdings.epoch, world.taxonomy, t)
 
 
@@ -53,8 +59,8 @@ def world() -> World:
 def test_a_credential_is_in_force_from_its_first_second_to_before_its_last(world: World) -> None:
     link = world[INSTITUTE].credential("operator/a", not_before=START, not_after=START + 10)
     assert code_of(read(world, link, t=START - 1)) == "credential_early"
-    assert isinstance(read(world, link, t=START), Chain)
-    assert isinstance(read(world, link, t=START + 9), Chain)
+    assert isinstance(read(world, link, t=START), CredentialChain)
+    assert isinstance(read(world, link, t=START + 9), CredentialChain)
     assert code_of(read(world, link, t=START + 10)) == "credential_expired"
 
 
@@ -65,7 +71,7 @@ def test_a_link_above_that_has_ended_ends_what_hangs_on_it(world: World) -> None
     below = institute.credential(
         "agent/a", under="operator/lead", delegations=0, not_before=START - 20, not_after=START + 10
     )
-    assert isinstance(read(world, below, lead, t=START + 9), Chain)
+    assert isinstance(read(world, below, lead, t=START + 9), CredentialChain)
     assert code_of(read(world, below, lead, t=START + 10)) == "credential_expired"
 
 
@@ -80,7 +86,7 @@ def chain_of(world: World, links: int) -> list[SignedRecord]:
 
 def test_a_chain_has_at_most_so_many_links(world: World) -> None:
     found = read(world, *chain_of(world, CHAIN_MAX))
-    assert isinstance(found, Chain)
+    assert isinstance(found, CredentialChain)
     assert len(found.links) == CHAIN_MAX
     assert code_of(read(world, *chain_of(world, CHAIN_MAX + 1))) == "credential_chain_long"
 
@@ -95,7 +101,7 @@ def test_a_missing_link_is_named(world: World) -> None:
     held(world, lead)
     found = read(world, agent)
     assert code_of(found) == "credential_missing"
-    assert found.mode is Mode.DEFER
+    assert found.mode is OutcomeKind.DEFER
     assert found.needs[0].parameters == {"id": lead.id.hex()[:16]}
 
 
@@ -105,7 +111,7 @@ def test_a_root_is_signed_by_a_key_that_the_epoch_lists() -> None:
     link = world[INSTITUTE].credential("operator/a")
     relied = held(world, link)
     here, there = world[INSTITUTE].holdings.epoch, other[NORTH].holdings.epoch
-    assert isinstance(read_chain(link.id, relied, here, world.taxonomy, START), Chain)
+    assert isinstance(read_chain(link.id, relied, here, world.taxonomy, START), CredentialChain)
     assert code_of(read_chain(link.id, relied, there, world.taxonomy, START)) == "credential_unrooted"
 
 
@@ -128,8 +134,8 @@ def test_an_authority_class_is_issued_by_those_whom_the_taxonomy_names(
     body = Taxonomy(salt=sha256(b"t"), classes=(AuthorityClass("data-steward", 600_000, issuers=issuers),))
     world = World(taxonomy=body)
     found = read(world, world[INSTITUTE].credential("operator/a"))
-    assert code is None if isinstance(found, Chain) else code_of(found) == code
-    assert isinstance(found, Chain) == (code is None)
+    assert code is None if isinstance(found, CredentialChain) else code_of(found) == code
+    assert isinstance(found, CredentialChain) == (code is None)
 
 
 def test_every_class_of_a_root_is_published(world: World) -> None:
@@ -220,7 +226,7 @@ def test_each_bound_of_a_credential_is_named(
     bound: str | None,
 ) -> None:
     chain = read(world, world[INSTITUTE].credential("operator/a", **changes))
-    assert isinstance(chain, Chain)
+    assert isinstance(chain, CredentialChain)
     problem = bound_problem(chain, action, f"{INSTITUTE}/{asset}", realm, purpose)
     assert (problem.cause.parameters["bound"] if problem else None) == bound
 
@@ -230,7 +236,7 @@ def test_each_bound_of_a_credential_is_named(
 
 def ticketed(world: World, intent: SignedRecord, *tickets: SignedRecord, who: str, t: int = START) -> Any:
     chain = read(world, world[INSTITUTE].credentials[who][1])
-    assert isinstance(chain, Chain)
+    assert isinstance(chain, CredentialChain)
     verified = held(world, intent)[intent.id]
     return ticket_for(verified, chain, held(world, *tickets), t)
 
@@ -261,8 +267,11 @@ def test_a_ticket_covers_run_job_purpose_assets_and_partitions(
     institute = world[INSTITUTE]
     institute.credential("operator/a")
     groups = (
-        ItemClass(f"{INSTITUTE}/plain/a", (Item(generation=1, partition="mon"),)),
-        ItemClass(f"{INSTITUTE}/plain/b", (Item(generation=1, partition="mon"), Item(1, "tue"))),
+        PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(generation=1, partition="mon"),)),
+        PartitionGroup(
+            f"{INSTITUTE}/plain/b",
+            (OutputPartition(generation=1, partition="mon"), OutputPartition(1, "tue")),
+        ),
     )
     intent = institute.intent(who="operator/a", groups=groups)
     fields: dict[str, Any] = {"assets": ("plain/**",), **changes}
@@ -295,7 +304,7 @@ def test_a_ticket_of_somebody_else_is_none(world: World) -> None:
     other = institute.ticket("operator/b", ["plain/a"])
     found = ticketed(world, intent, other, who="operator/a")
     assert code_of(found) == "ticket_missing"
-    assert found.mode is Mode.DEFER
+    assert found.mode is OutcomeKind.DEFER
 
 
 def test_what_a_holder_signed_besides_is_no_ticket(world: World) -> None:
@@ -349,14 +358,14 @@ class Asked:
         requester = read_chain(
             institute.credentials[who][1].id, relied, institute.holdings.epoch, world.taxonomy, START
         )
-        assert isinstance(requester, Chain)
+        assert isinstance(requester, CredentialChain)
         if without_chain:
             relied = {r.id: relied[r.id] for r in approvals}
         verified = held(world, self.intent)[self.intent.id]
         classes, notes = approvals_for(
             verified, requester, relied, institute.holdings.epoch, world.taxonomy, t
         )
-        assert all(note.mode is Mode.EXECUTE for note in notes)
+        assert all(note.mode is OutcomeKind.EXECUTE for note in notes)
         return classes, [str(note.cause.parameters["reason"]) for note in notes]
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.signing import add_signature, sign_record
 from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
 from comity.protocol.bodies.governance import Credential, Epoch, OwnerPolicy, PublicKey
@@ -319,12 +319,12 @@ def test_a_signature_on_an_epoch_is_by_a_named_key() -> None:
 
 
 def test_an_author_writes_the_same_record_for_the_same_words() -> None:
-    author = Author(NORTH, key(NORTH), b"s" * 32, None, GENESIS.id)
+    author = SigningIdentity(NORTH, key(NORTH), b"s" * 32, None, GENESIS.id)
     body = OwnerPolicy(salt=NO_SALT, consents=())
     one, other = (author.write("owner_policy", body, T0, name="owner", number=n) for n in (1, 2))
     assert author.write("owner_policy", body, T0, name="owner", number=1).encoded() == one.encoded()
     salts = {decode_body(record).salt for record in (one, other)}
-    stranger = Author(NORTH, key(NORTH), b"t" * 32, None, GENESIS.id)
+    stranger = SigningIdentity(NORTH, key(NORTH), b"t" * 32, None, GENESIS.id)
     salts.add(decode_body(stranger.write("owner_policy", body, T0, name="owner", number=1)).salt)
     assert len(salts) == 3
     assert NO_SALT not in salts
@@ -332,7 +332,7 @@ def test_an_author_writes_the_same_record_for_the_same_words() -> None:
 
 
 def test_a_salt_that_an_epoch_names_is_kept() -> None:
-    author = Author(NORTH, key(NORTH), b"s" * 32, None, GENESIS.id)
+    author = SigningIdentity(NORTH, key(NORTH), b"s" * 32, None, GENESIS.id)
     body = decode_body(RECORDS["policy"])
     record = author.write_exact("policy", body, T0, name="policy")
     assert record.header.body.digest == sha256(encode(body))

@@ -15,11 +15,11 @@ from comity.attestation.bundles import offline
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.evaluation.evaluation_context import Case, Fault, Judgement
+from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.evaluation.tally import full_extents
 from comity.protocol.bodies.execution import Claim, Permit
-from comity.protocol.bodies.outcome import Mode, execute
+from comity.protocol.bodies.outcome import OutcomeKind, execute
 from comity.protocol.errors import ComityError, DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
 from comity.protocol.serialization.envelope import assemble
@@ -47,9 +47,9 @@ def test_a_whole_bundle_is_judged_again() -> None:
 
 
 def test_votes_on_one_case_share_its_judgement(monkeypatch: pytest.MonkeyPatch) -> None:
-    judged: list[Case] = []
+    judged: list[EvaluationContext] = []
 
-    def counted(case: Case) -> Judgement | Fault:
+    def counted(case: EvaluationContext) -> Evaluation | EvaluationFault:
         judged.append(case)
         return judge(case)
 
@@ -178,7 +178,7 @@ def test_vote_that_no_judgement_gives() -> None:
         t=START,
         scope=world.genesis.id,
         epoch=world.genesis.id,
-        claims=(Claim(index=0, mode=Mode.EXECUTE, extent=full, state=state),),
+        claims=(Claim(index=0, mode=OutcomeKind.EXECUTE, extent=full, state=state),),
         votes=tuple(sorted(v.id for v in votes)),
         expires=START + 600,
     )

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 import made_evidence
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.decision_inputs.evidence import PCRS, Quoted
+from comity.protocol.decision_inputs.evidence import PCRS, HardwareEvidence
 from made_tpm import MadeTpm
 
 T, NONCE = 1_790_000_000, bytes(range(32))
@@ -29,7 +29,7 @@ NONCES = {
 
 def judged(evidence, given):
     report = evidence if isinstance(evidence, bytes) else json.dumps(evidence).encode()
-    verdict = verify("snp_vtpm", Quoted(report=report), given)
+    verdict = verify("snp_vtpm", HardwareEvidence(report=report), given)
     assert "The verifier failed" not in verdict.deciding.text
     return verdict
 

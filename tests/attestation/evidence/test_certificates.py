@@ -9,11 +9,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from comity.attestation.evidence.byte_readers import Cursor, dotted, items
+from comity.attestation.evidence.byte_readers import ByteCursor, dotted, items
 from comity.attestation.evidence.certificates import CertificatePool, certificates_in, named, read_file
 from comity.attestation.evidence.chains import STEPS_MAX, ChainSearch
 from comity.attestation.evidence.signatures import EcKey, RsaKey, signs
-from comity.attestation.evidence.verdict import UnsoundError
+from comity.attestation.evidence.verdict import InvalidEvidenceError
 from made_evidence import _P, _Q, AUTHORITY, LEAF, Party, RsaParty, der, integer, pem, sequence
 
 T = 1_800_000_000
@@ -29,7 +29,7 @@ BOTH = pem(ISSUER, TOP)
 def walked(*files, leaf=CERTIFICATE, root=ROOT):
     try:
         return ChainSearch(CertificatePool(files), {root.digest}, T).chain(certificates_in(leaf)[0])
-    except UnsoundError as error:
+    except InvalidEvidenceError as error:
         return error.line.text
 
 
@@ -73,7 +73,7 @@ def test_malformed_der_is_refused():
         (dotted, b"\1" * 33),
         (dotted, b"\x81"),
     ):
-        with pytest.raises(UnsoundError):
+        with pytest.raises(InvalidEvidenceError):
             read(data)
     assert read_file(TOP.replace(b"700101000000Z", b"7001010000+01")) == ()
 
@@ -100,11 +100,11 @@ def test_an_rsa_key_has_a_usual_size(primes, exponent, good):
 
 
 def test_a_cursor_stays_within_its_bytes():
-    cursor = Cursor(b"\1\0\1\0x", "It")
+    cursor = ByteCursor(b"\1\0\1\0x", "It")
     assert (cursor.little(2), cursor.big(2)) == (1, 256)
-    with pytest.raises(UnsoundError, match="1 unexpected trailing byte"):
+    with pytest.raises(InvalidEvidenceError, match="1 unexpected trailing byte"):
         cursor.end()
-    with pytest.raises(UnsoundError, match="truncated"):
+    with pytest.raises(InvalidEvidenceError, match="truncated"):
         cursor.take(2)
 
 
@@ -216,6 +216,6 @@ def test_the_work_is_bounded():
 def test_a_walk_that_finds_no_issuer_counts_too():
     walk, leaf = ChainSearch(CertificatePool([]), {ROOT.digest}, T), certificates_in(CERTIFICATE)[0]
     for _ in range(STEPS_MAX + 1):
-        with pytest.raises(UnsoundError) as raised:
+        with pytest.raises(InvalidEvidenceError) as raised:
             walk.chain(leaf)
     assert "Too many" in raised.value.line.text

@@ -10,7 +10,7 @@ import pytest
 import made_evidence as made
 from comity.attestation.evidence import snp as snp_verifier
 from comity.attestation.evidence.nitro import timestamp
-from comity.attestation.evidence.verdict import UnsoundError, Verdict
+from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 from comity.attestation.evidence.verifying import verify
 from made_evidence import DAY, Party, measured, nitro, snp, tcb_level, tdx, tdx_collateral
 
@@ -126,11 +126,11 @@ def test_a_missing_list_of_amd_is_named_and_allows_tier_3():
 def test_a_report_has_the_data_that_a_caller_expects():
     def check(data):
         snp_verifier.verify_report(
-            SNP.quoted.report, SNP.quoted.certificates, data, SNP.given(T, b"x"), Verdict()
+            SNP.quoted.report, SNP.quoted.certificates, data, SNP.given(T, b"x"), EvidenceVerdict()
         )
 
     check(NONCE)
-    with pytest.raises(UnsoundError, match="two different machines"):
+    with pytest.raises(InvalidEvidenceError, match="two different machines"):
         check(NONCE[:31])
 
 

@@ -12,10 +12,15 @@ import made_evidence
 from comity.attestation.evidence.certificates import CertificatePool, certificates_in
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.needed_endorsements import needed
-from comity.attestation.evidence.verdict import UnsoundError, VerifierContext, firmware_lines, platform_of
+from comity.attestation.evidence.verdict import (
+    InvalidEvidenceError,
+    VerifierContext,
+    firmware_lines,
+    platform_of,
+)
 from comity.attestation.evidence.verifying import platform_caveats, verify
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.evidence import Quoted
+from comity.protocol.decision_inputs.evidence import HardwareEvidence
 from comity.protocol.serialization.encoding import encode
 from made_evidence import AUTHORITY, LEAF, Party
 from made_tpm import MadeTpm
@@ -37,7 +42,7 @@ def chains(files, root, leaf):
                 .chain(certificates_in(leaf)[0])
                 .certificates
             )
-        except UnsoundError as error:
+        except InvalidEvidenceError as error:
             yield error.line.text
 
 
@@ -78,7 +83,9 @@ def test_firmware_below_all_of_intels_levels_is_refused(vectors):
         for end in ("", "_collateral.json")
     )
     found = [
-        verify("tdx", Quoted(report), VerifierContext(1_771_545_600, None, (collateral,), edition=each))
+        verify(
+            "tdx", HardwareEvidence(report), VerifierContext(1_771_545_600, None, (collateral,), edition=each)
+        )
         for each in EDITIONS
     ]
     assert [each.tier for each in found] == [2, 0]
@@ -101,20 +108,20 @@ def test_turin_is_named_by_the_eight_bytes_that_amd_wants(vectors):
         (vectors / name).read_bytes()
         for name in ("turin/turin_attestation_report.bin", "snp/milan2_vcek.der")
     )
-    assert verify("snp", Quoted(report), VerifierContext(T, None, (other,))).deciding.text.endswith(
+    assert verify("snp", HardwareEvidence(report), VerifierContext(T, None, (other,))).deciding.text.endswith(
         " 59790fb1c39f35c1."
     )
 
 
 def test_azures_tdx_is_called_unsupported():
     evidence = json.dumps({"version": 1, "hcl_report": "", "td_quote": "", "tpm_quote": {}}).encode()
-    assert "not supported" in verify("snp_vtpm", Quoted(evidence), VerifierContext(T)).deciding.text
+    assert "not supported" in verify("snp_vtpm", HardwareEvidence(evidence), VerifierContext(T)).deciding.text
 
 
 def test_the_files_of_other_machines_displace_none_that_the_evidence_needs():
     own, *fleet = (made_evidence.snp(NONCE, T, machine=str(number)) for number in range(20))
     files = [*(each.quoted.certificates[0] for each in (*fleet, own)), *own.endorsements]
-    assert needed("snp", encode(Quoted(own.quoted.report)), files) == [19, 20, 21]
+    assert needed("snp", encode(HardwareEvidence(own.quoted.report)), files) == [19, 20, 21]
     tpm = MadeTpm()
     assert needed("tpm2", encode(tpm.quote(NONCE)), [*files, tpm.root.certificate]) == [22]
     quote = made_evidence.tdx(NONCE, T)

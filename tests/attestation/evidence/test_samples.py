@@ -10,7 +10,7 @@ from comity.attestation.evidence import nitro, snp, tdx
 from comity.attestation.evidence.certificates import certificates_in
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.decision_inputs.evidence import Quoted
+from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
 JUNE_2025, YEAR = 1_750_400_000, 365 * 86_400
 MILAN = ("snp/milan_vcek.der", "snp/milan2_vcek.der", "snp/milan_cert_chain.pem")
@@ -55,13 +55,13 @@ def test_a_sample_gets_its_tier(vectors, sample):
         t or nitro.timestamp(report), None, tuple((vectors / file).read_bytes() for file in files)
     )
     kind = name.partition("/")[0]
-    verdict = verify(kind, Quoted(report=report), given)
+    verdict = verify(kind, HardwareEvidence(report=report), given)
     assert (verdict.tier, verdict.deciding.check) == (tier, check)
     assert words in verdict.deciding.text
     if tier:
         assert any(re.search(r"which is \w+'s root certificate", line.text) for line in verdict.lines)
         other = VerifierContext(given.t, b"another nonce", given.endorsements)
-        assert verify(kind, Quoted(report=report), other).deciding.check == "nonce"
+        assert verify(kind, HardwareEvidence(report=report), other).deciding.check == "nonce"
 
 
 def test_the_table_names_every_file(vectors):
@@ -72,7 +72,7 @@ def test_the_table_names_every_file(vectors):
 
 def test_the_facts_of_a_genuine_report(vectors):
     given = VerifierContext(JUNE_2025, None, tuple((vectors / file).read_bytes() for file in MILAN))
-    verdict = verify("snp", Quoted(report=report_of(vectors, "snp/milan_report.hex")), given)
+    verdict = verify("snp", HardwareEvidence(report=report_of(vectors, "snp/milan_report.hex")), given)
     assert verdict.firmware == "milan:3.0.8.115"
 
 

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
 from comity.node.core.tpm_wrapping import wrapped
-from comity.protocol.decision_inputs.evidence import PCRS, Quoted
+from comity.protocol.decision_inputs.evidence import PCRS, HardwareEvidence
 from comity.protocol.errors import DecodeError
 from comity.steps.evidence.devices import device_of
-from comity.steps.evidence.tpm import PASSWORD, Command, connected, first_of
+from comity.steps.evidence.tpm import PASSWORD, TpmCommandCode, connected, first_of
 from made_tpm import ROOT, MadeTpm, Root, key_of, point_of, sha256, sized
 from software_tpm import software_tpm
 
@@ -68,11 +68,11 @@ def test_swtpm_is_software_whatever_its_certificate_claims(swtpm):
 def quote_by(swtpm, template, selection, hierarchy=0x4000000B):
     with connected(swtpm.path) as tpm:
         body = sized(bytes(4)) + sized(bytes.fromhex(template)) + bytes(6)
-        made = tpm.call(Command.CreatePrimary, [hierarchy], body, PASSWORD)
+        made = tpm.call(TpmCommandCode.CreatePrimary, [hierarchy], body, PASSWORD)
         asked = sized(NONCE) + b"\0\x10" + bytes.fromhex(selection)
-        answer = tpm.call(Command.Quote, [tpm.held(made, tpm.loaded)], asked, PASSWORD)[4:-5]
+        answer = tpm.call(TpmCommandCode.Quote, [tpm.held(made, tpm.loaded)], asked, PASSWORD)[4:-5]
         report = first_of(answer)
-        return Quoted(
+        return HardwareEvidence(
             report, (swtpm.certificate,), b"", answer[2 + len(report) :], first_of(made[8:]), tpm.registers()
         )
 

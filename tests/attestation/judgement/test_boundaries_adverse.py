@@ -9,13 +9,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.findings import refuse
 from comity.attestation.evaluation.adverse import AdverseEffects, concerned_ids, weigh_adverse
 from comity.attestation.evaluation.reporting_rights import ReportingRights
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.contradictions import slot_of
-from comity.protocol.bodies.execution import Ask, ScopeEpoch
+from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
@@ -32,7 +32,7 @@ class Table:
         self.world = World()
         self.institute = self.world[INSTITUTE]
         self.intent = self.verified(self.institute.intent("plain/a"))
-        body = Ask(
+        body = VoteRequest(
             salt=NO_SALT,
             intent=self.intent.id,
             t=START,
@@ -77,7 +77,7 @@ class Table:
         return self.institute.actuate(permit_of(self.world, self.institute.intent("plain/made", run=run)))
 
 
-def taken_back(by: Author, subject: bytes) -> SignedRecord:
+def taken_back(by: SigningIdentity, subject: bytes) -> SignedRecord:
     return by.write("revocation", Revocation(salt=NO_SALT, reason="key_lost"), START, subject=(subject,))
 
 
@@ -308,7 +308,7 @@ def test_several_reports_are_all_told(table: Table) -> None:
 
 
 def test_adverse_record_without_an_outcome_does_nothing(table: Table) -> None:
-    body = Misbehaviour(salt=NO_SALT, rule="two_of_something", records=(b"one", b"two"))
+    body = MisbehaviorProof(salt=NO_SALT, rule="two_of_something", records=(b"one", b"two"))
     record = table.institute.node.write("misbehaviour", body, START, subject=(table.intent.id,))
     assert table.weigh([record]) == AdverseEffects()
 

@@ -12,11 +12,11 @@ import pytest
 from altered import bodied, headed
 from asked import Asked
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evaluation.evaluation_context import ClassWorking, Fault
+from comity.attestation.evaluation.evaluation_context import EvaluationFault, GroupTrace
 from comity.attestation.evaluation.evaluator import judge
-from comity.protocol.bodies.execution import Item, ItemClass, Observation, ScopeEpoch
+from comity.protocol.bodies.execution import Observation, OutputPartition, PartitionGroup, ScopeEpoch
 from comity.protocol.bodies.governance import Consent, OwnerPolicy, ReferenceValues, Revocation
-from comity.protocol.bodies.outcome import Mode, Obligation
+from comity.protocol.bodies.outcome import Obligation, OutcomeKind
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
@@ -45,7 +45,7 @@ def asked() -> Asked:
 
 def test_what_fits_executes(asked: Asked) -> None:
     (judgement,) = asked.judged().classes
-    assert judgement.outcome.mode is Mode.EXECUTE
+    assert judgement.outcome.mode is OutcomeKind.EXECUTE
     assert judgement.outcome.causes == ()
 
 
@@ -85,9 +85,9 @@ def test_intent_and_ask_fit_each_other_the_epoch_and_the_time(
     altered: dict[str, Any] = {of: alter(getattr(asked, of))}
     found = asked.judged(**altered).classes[0].outcome
     if code is None:
-        assert found.mode is Mode.EXECUTE
+        assert found.mode is OutcomeKind.EXECUTE
     else:
-        assert found.mode is Mode.REFUSE
+        assert found.mode is OutcomeKind.REFUSE
         assert code in {cause.code for cause in found.causes}
 
 
@@ -141,21 +141,32 @@ def test_the_requester_is_the_credentials_subject_and_of_the_intents_member(aske
 @pytest.mark.parametrize(
     ("groups", "codes"),
     [
-        ((ItemClass(f"{INSTITUTE}/plain/a", (Item(1, "x"), Item(1, "y"))),), [set[str]()]),
-        ((ItemClass(f"{INSTITUTE}/plain/a", (Item(1, "x"), Item(2, "x"))),), [{"item_twice"}]),
         (
-            tuple(ItemClass(f"{INSTITUTE}/plain/a", (Item(1, "x"),)) for _ in range(2)),
+            (PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1, "x"), OutputPartition(1, "y"))),),
+            [set[str]()],
+        ),
+        (
+            (PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1, "x"), OutputPartition(2, "x"))),),
+            [{"item_twice"}],
+        ),
+        (
+            tuple(PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1, "x"),)) for _ in range(2)),
             [set[str](), {"item_twice"}],
         ),
         (
-            tuple(ItemClass(f"{INSTITUTE}/plain/{a}", (Item(1, "x"),)) for a in "ab"),
+            tuple(PartitionGroup(f"{INSTITUTE}/plain/{a}", (OutputPartition(1, "x"),)) for a in "ab"),
             [set[str](), set[str]()],
         ),
-        ((ItemClass(f"{INSTITUTE}/plain/a", (Item(1),), columns=("c", "d", "c")),), [{"column_twice"}]),
-        ((ItemClass(f"{INSTITUTE}/plain/a", (Item(1),), columns=("c", "d")),), [set[str]()]),
+        (
+            (PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1),), columns=("c", "d", "c")),),
+            [{"column_twice"}],
+        ),
+        ((PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1),), columns=("c", "d")),), [set[str]()]),
     ],
 )
-def test_each_item_and_column_is_asked_for_once(groups: tuple[ItemClass, ...], codes: list[set[str]]) -> None:
+def test_each_item_and_column_is_asked_for_once(
+    groups: tuple[PartitionGroup, ...], codes: list[set[str]]
+) -> None:
     asked = Asked(groups=groups)
     assert [asked.codes(index=i) for i in range(len(groups))] == codes
 
@@ -197,14 +208,14 @@ class Inputs:
         self.records[permit.id] = bodied(permit, claims=(msgspec.structs.replace(claim, state=state),))
         self.records[actuation.id] = headed(actuation, governance=state, realm=state.realm)
 
-    def judged(self, *numbers: int, groups: tuple[ItemClass, ...] | None = None) -> ClassWorking:
+    def judged(self, *numbers: int, groups: tuple[PartitionGroup, ...] | None = None) -> GroupTrace:
         inputs = tuple(self.ids[n] for n in numbers)
         asked = Asked("plain/out", world=self.world, inputs=inputs, groups=groups)
         case = asked.case()
         return asked.working(relied={**case.relied, **self.records})
 
 
-def codes_of(working: ClassWorking) -> set[str]:
+def codes_of(working: GroupTrace) -> set[str]:
     return {cause.code for cause in working.judgement.outcome.causes}
 
 
@@ -221,7 +232,7 @@ def test_owners_are_as_many_as_a_state_can_name() -> None:
     inputs.govern(0, owners=names(OWNERS_MAX))
     many = inputs.judged(0)
     assert "owners_many" in codes_of(many)
-    assert many.judgement.outcome.mode is Mode.REFUSE
+    assert many.judgement.outcome.mode is OutcomeKind.REFUSE
     assert len(many.judgement.state.owners) == OWNERS_MAX
 
 
@@ -238,7 +249,7 @@ def test_terms_are_as_many_as_a_state_can_name(field: str) -> None:
     inputs.govern(1, **{field: terms[TERMS_MAX - 1 :]})
     many = inputs.judged(0, 1)
     assert "classes_many" in codes_of(many)
-    assert many.judgement.outcome.mode is Mode.REFUSE
+    assert many.judgement.outcome.mode is OutcomeKind.REFUSE
     assert len(getattr(many.judgement.state, field)) <= TERMS_MAX
 
 
@@ -249,8 +260,10 @@ def test_items_of_one_class_have_inputs_alike() -> None:
     one, two, other = inputs.ids
 
     def mixed(*items: tuple[bytes, ...]) -> bool:
-        listed = tuple(Item(1, str(n), inputs=ids) for n, ids in enumerate(items))
-        return "class_mixed" in codes_of(inputs.judged(groups=(ItemClass(f"{INSTITUTE}/plain/out", listed),)))
+        listed = tuple(OutputPartition(1, str(n), inputs=ids) for n, ids in enumerate(items))
+        return "class_mixed" in codes_of(
+            inputs.judged(groups=(PartitionGroup(f"{INSTITUTE}/plain/out", listed),))
+        )
 
     state = inputs.records[one].header.governance
     assert state is not None
@@ -273,7 +286,7 @@ def test_the_least_weight_is_reached_or_named(least: int, *, low: bool) -> None:
     outcome = asked.judged().classes[0].outcome
     assert ("weight_low" in {cause.code for cause in outcome.causes}) == low
     assert [need.parameters for need in outcome.needs] == ([{"weight": least}] if low else [])
-    assert outcome.mode is (Mode.DEFER if low else Mode.EXECUTE)
+    assert outcome.mode is (OutcomeKind.DEFER if low else OutcomeKind.EXECUTE)
 
 
 @pytest.mark.parametrize("leasts", [(0, 700_000), (700_000, 0), (650_000, 700_000)])
@@ -303,7 +316,7 @@ when { context.weight * 9223372036854775807 > 0 };
 
 def test_a_rule_that_errs_is_a_fault_of_the_whole() -> None:
     asked = Asked(world=World(policy=policy_body(RULES + ERRS)))
-    assert isinstance(judge(asked.case()), Fault)
+    assert isinstance(judge(asked.case()), EvaluationFault)
 
 
 def test_a_fault_that_only_an_adverse_record_brings_is_a_fault_too() -> None:
@@ -315,8 +328,8 @@ def test_a_fault_that_only_an_adverse_record_brings_is_a_fault_too() -> None:
     new = inputs.institute.owner_policy(2, rules=rules)
     asked.relied.append(old)
     relied = {**asked.case().relied, **inputs.records}
-    assert not isinstance(judge(asked.case(relied=relied)), Fault)
-    assert isinstance(judge(asked.case([new], relied=relied)), Fault)
+    assert not isinstance(judge(asked.case(relied=relied)), EvaluationFault)
+    assert isinstance(judge(asked.case([new], relied=relied)), EvaluationFault)
 
 
 def test_nothing_is_fresh_in_this_version() -> None:

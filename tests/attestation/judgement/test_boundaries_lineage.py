@@ -12,8 +12,8 @@ from altered import bodied, headed
 from comity.attestation.authority.findings import Finding
 from comity.attestation.evaluation.claims import item_filled
 from comity.attestation.evaluation.lineage import (
-    Certificates,
-    Input,
+    PermitCheckCache,
+    VerifiedInput,
     actuation_problem,
     read_input,
     realm_problem,
@@ -27,9 +27,16 @@ from comity.attestation.evaluation.owners import (
     slope_findings,
     transitions_for,
 )
-from comity.protocol.bodies.execution import Actuation, Claim, Intent, Item, ItemClass, Permit
+from comity.protocol.bodies.execution import (
+    Claim,
+    Intent,
+    MaterializationRecord,
+    OutputPartition,
+    PartitionGroup,
+    Permit,
+)
 from comity.protocol.bodies.governance import Consent, OwnerPolicy
-from comity.protocol.bodies.outcome import Extent, Mode, Obligation
+from comity.protocol.bodies.outcome import Extent, Obligation, OutcomeKind
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import ITEMS_MAX
@@ -56,10 +63,10 @@ class Made:
         )
         self.inputs = (first.id, second.id)
         items = (
-            Item(generation=1, partition="mon", inputs=(first.id,)),
-            Item(generation=1, partition="tue", inputs=(second.id,)),
+            OutputPartition(generation=1, partition="mon", inputs=(first.id,)),
+            OutputPartition(generation=1, partition="tue", inputs=(second.id,)),
         )
-        group = ItemClass(ASSET, items, columns=columns)
+        group = PartitionGroup(ASSET, items, columns=columns)
         permit = permit_of(self.world, self.north.intent(groups=(group,), run="made"))
         actuation = self.north.actuate(permit)
         self.actuation, self.permit = self.held(actuation.id), self.held(permit.id)
@@ -102,7 +109,8 @@ def made() -> Made:
 def test_an_actuation_exactly_as_it_was_permitted_is_lineage(made: Made) -> None:
     assert made.problem() is None
     assert isinstance(
-        read_input(made.actuation.id, Certificates(made.records), made.epochs, Edition.SECOND), Input
+        read_input(made.actuation.id, PermitCheckCache(made.records), made.epochs, Edition.SECOND),
+        VerifiedInput,
     )
 
 
@@ -111,9 +119,9 @@ def test_an_actuation_exactly_as_it_was_permitted_is_lineage(made: Made) -> None
 def test_a_record_that_is_not_named_is_asked_for(made: Made, lacking: str) -> None:
     record = getattr(made, lacking)
     relied = {i: r for i, r in made.records.items() if i != record.id}
-    found = read_input(made.actuation.id, Certificates(relied), made.epochs, Edition.SECOND)
+    found = read_input(made.actuation.id, PermitCheckCache(relied), made.epochs, Edition.SECOND)
     assert isinstance(found, Finding)
-    assert (found.mode, found.cause.code) == (Mode.DEFER, "lineage_missing")
+    assert (found.mode, found.cause.code) == (OutcomeKind.DEFER, "lineage_missing")
     assert [need.parameters for need in found.needs] == [{"id": record.id.hex()[:16]}]
 
 
@@ -123,7 +131,7 @@ def test_only_what_was_promoted_is_an_input(made: Made) -> None:
         headed(made.actuation, outcome="staged"),
         headed(made.actuation, governance=None),
     ):
-        relied = Certificates({**made.records, made.actuation.id: wrong})
+        relied = PermitCheckCache({**made.records, made.actuation.id: wrong})
         found = read_input(made.actuation.id, relied, made.epochs, Edition.SECOND)
         assert isinstance(found, Finding)
         assert found.cause.code == "input_not_promoted"
@@ -263,19 +271,23 @@ def test_obligations_become_restrictions_of_what_is_made(made: Made) -> None:
 
 def slot_claim(index: int, *items: tuple[int, int]) -> Claim:
     state = GovernanceState(tier=0, realm="production", owners=(NORTH,), purpose="care", weight=0)
-    return Claim(index=index, mode=Mode.EXECUTE, extent=Extent(items=items), state=state)
+    return Claim(index=index, mode=OutcomeKind.EXECUTE, extent=Extent(items=items), state=state)
 
 
 def found_claim(made: Made, asset: str, partition: str, *claims: Claim) -> Claim | None:
     intent: Intent = msgspec.structs.replace(
         made.intent.body,
         classes=(
-            ItemClass(f"{NORTH}/plain/first", (Item(1, "mon"), Item(1, "tue"))),
-            ItemClass(ASSET, (Item(1, "mon"), Item(1, "tue"), Item(1, "wed"))),
+            PartitionGroup(f"{NORTH}/plain/first", (OutputPartition(1, "mon"), OutputPartition(1, "tue"))),
+            PartitionGroup(
+                ASSET, (OutputPartition(1, "mon"), OutputPartition(1, "tue"), OutputPartition(1, "wed"))
+            ),
         ),
     )
     permit: Permit = msgspec.structs.replace(made.permit.body, claims=claims)
-    actuation: Actuation = msgspec.structs.replace(made.actuation.body, asset=asset, partition=partition)
+    actuation: MaterializationRecord = msgspec.structs.replace(
+        made.actuation.body, asset=asset, partition=partition
+    )
     permitted = item_filled(actuation, intent, permit)
     return permitted.claim if permitted is not None else None
 
@@ -300,16 +312,18 @@ def test_a_claim_that_names_what_the_intent_lacks_covers_nothing(made: Made) -> 
 
 def test_one_of_very_many_that_were_permitted_together_is_found_soon(made: Made) -> None:
     """Who lists what a partner publishes looks at each."""
-    items = tuple(Item(1, f"{n:05}") for n in range(ITEMS_MAX))
+    items = tuple(OutputPartition(1, f"{n:05}") for n in range(ITEMS_MAX))
     whole = slot_claim(0, (0, ITEMS_MAX - 1))
-    intent: Intent = msgspec.structs.replace(made.intent.body, classes=(ItemClass(ASSET, items),))
+    intent: Intent = msgspec.structs.replace(made.intent.body, classes=(PartitionGroup(ASSET, items),))
     permit: Permit = msgspec.structs.replace(made.permit.body, claims=(whole,))
-    actuation: Actuation = msgspec.structs.replace(made.actuation.body, asset=ASSET, partition="09999")
+    actuation: MaterializationRecord = msgspec.structs.replace(
+        made.actuation.body, asset=ASSET, partition="09999"
+    )
     before = time.process_time()
     assert all(item_filled(actuation, intent, permit).claim is whole for _ in range(500))
     assert time.process_time() - before < 1.0
     # Whoever wrote them in another order is judged alike.
-    mixed: Intent = msgspec.structs.replace(intent, classes=(ItemClass(ASSET, items[::-1]),))
+    mixed: Intent = msgspec.structs.replace(intent, classes=(PartitionGroup(ASSET, items[::-1]),))
     assert item_filled(actuation, mixed, permit).claim is whole
     assert item_filled(msgspec.structs.replace(actuation, generation=2), mixed, permit) is None
 
@@ -317,9 +331,9 @@ def test_one_of_very_many_that_were_permitted_together_is_found_soon(made: Made)
 # What flows on
 
 
-def flowing(made: Made, **changes: Any) -> Input:
+def flowing(made: Made, **changes: Any) -> VerifiedInput:
     state = GovernanceState(tier=2, realm="production", owners=(NORTH, SOUTH), purpose="care", weight=0)
-    return Input(made.actuation, msgspec.structs.replace(state, **changes))
+    return VerifiedInput(made.actuation, msgspec.structs.replace(state, **changes))
 
 
 def test_a_preview_stays_in_its_preview(made: Made) -> None:
@@ -359,7 +373,7 @@ def test_trust_steps_down_where_every_owner_says_so(
     records = [made.world[name].transition(OUTPUT, kind, **changes) for name in by]
     found = slope_findings(1, OUTPUT, [flowing(made)], transitions(made, *records))
     assert {str(need.parameters["member"]) for finding in found for need in finding.needs} == lacking
-    assert all(finding.mode is Mode.DEFER for finding in found)
+    assert all(finding.mode is OutcomeKind.DEFER for finding in found)
 
 
 @pytest.mark.slow

@@ -12,18 +12,26 @@ import pytest
 from altered import headed
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.tally import (
-    PermittedByQuorum,
-    RefusedByQuorum,
-    Undecided,
+    PermitTally,
+    RefusalTally,
+    UndecidedTally,
     countable,
     permit_problem,
     refusal_problem,
     tally,
     vote_problem,
 )
-from comity.protocol.bodies.execution import Ask, Claim, ClassJudgement, Permit, Refusal, ScopeEpoch, Vote
+from comity.protocol.bodies.execution import (
+    Claim,
+    GroupEvaluation,
+    Permit,
+    Refusal,
+    ScopeEpoch,
+    Vote,
+    VoteRequest,
+)
 from comity.protocol.bodies.governance import Member
-from comity.protocol.bodies.outcome import Cause, Extent, Mode, Need, Obligation, Outcome
+from comity.protocol.bodies.outcome import Cause, Extent, Need, Obligation, Outcome, OutcomeKind
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import LEASE_S
 from comity.protocol.serialization.identifiers import sha256
@@ -37,15 +45,15 @@ ROWS = Obligation(code="min_group_rows", parameters={"rows": 5})
 
 
 def says(
-    mode: Mode = Mode.EXECUTE,
+    mode: OutcomeKind = OutcomeKind.EXECUTE,
     columns: tuple[tuple[int, int], ...] = ((0, 3),),
     *obligations: Obligation,
     live: tuple[str, ...] = (),
     state: GovernanceState = STATE,
     cause: str = "",
     need: str = "",
-) -> ClassJudgement:
-    below = mode.rank < Mode.RESTRICT.rank
+) -> GroupEvaluation:
+    below = mode.rank < OutcomeKind.RESTRICT.rank
     outcome = Outcome(
         mode=mode,
         extent=Extent() if below else Extent(items=((0, 0),), columns=columns),
@@ -53,11 +61,11 @@ def says(
         causes=(Cause(code=cause),) if cause else (),
         needs=(Need(code=need),) if need else (),
     )
-    return ClassJudgement(outcome=outcome, weight=500_000, state=state, live=live)
+    return GroupEvaluation(outcome=outcome, weight=500_000, state=state, live=live)
 
 
-REFUSES = says(Mode.REFUSE, cause="forbidden_class")
-DEFERS = says(Mode.DEFER, cause="tier_low", need="tier")
+REFUSES = says(OutcomeKind.REFUSE, cause="forbidden_class")
+DEFERS = says(OutcomeKind.DEFER, cause="tier_low", need="tier")
 ALLOWS = says()
 
 
@@ -70,7 +78,7 @@ class Count:
         self.epoch = self.north.holdings.epoch
         assets = [f"plain/{number}" for number in range(classes)]
         self.intent = self.verified(self.north.intent(*assets, columns=COLUMNS))
-        body = Ask(
+        body = VoteRequest(
             salt=NO_SALT,
             intent=self.intent.id,
             t=t,
@@ -88,7 +96,7 @@ class Count:
         assert held is not None
         return held
 
-    def vote(self, member: str, *judgements: ClassJudgement, author: Any = None, **changes: Any) -> Any:
+    def vote(self, member: str, *judgements: GroupEvaluation, author: Any = None, **changes: Any) -> Any:
         body = Vote(
             **self.round,
             engine=ENGINE,
@@ -102,9 +110,9 @@ class Count:
     def tally(self, *votes: Any) -> Any:
         return tally(votes, self.ask, self.intent, self.epoch)
 
-    def permitted(self, *votes: Any) -> PermittedByQuorum:
+    def permitted(self, *votes: Any) -> PermitTally:
         result = self.tally(*votes)
-        assert isinstance(result, PermittedByQuorum)
+        assert isinstance(result, PermitTally)
         return result
 
     def problem(self, vote: Any, **changes: Any) -> str | None:
@@ -113,7 +121,7 @@ class Count:
 
     def permit(self, *votes: Any, coalition: bytes | None = None, **changes: Any) -> str | None:
         """What is wrong with a permit that rests on these votes."""
-        claim = Claim(index=0, mode=Mode.EXECUTE, extent=WHOLE, state=STATE)
+        claim = Claim(index=0, mode=OutcomeKind.EXECUTE, extent=WHOLE, state=STATE)
         body = Permit(
             **self.round,
             claims=(claim,),
@@ -168,11 +176,11 @@ def test_a_vote_is_for_one_round_epoch_and_engine(
     vote = count.vote(SOUTH, **changes)
     assert count.problem(vote) == code
     others = [count.vote(name) for name in (NORTH, BOARD)]
-    assert isinstance(count.tally(vote, *others), PermittedByQuorum if code is None else Undecided)
+    assert isinstance(count.tally(vote, *others), PermitTally if code is None else UndecidedTally)
     assert count.permit(vote, *others) == code
     refusing = {**changes, "judgements": (REFUSES,) * len(changes.get("judgements", (ALLOWS,)))}
     against = [count.vote(SOUTH, **refusing), *(count.vote(name, REFUSES) for name in (NORTH, BOARD))]
-    assert isinstance(count.tally(*against), RefusedByQuorum if code is None else Undecided)
+    assert isinstance(count.tally(*against), RefusalTally if code is None else UndecidedTally)
     assert count.refusal(*against) == code
 
 
@@ -256,7 +264,7 @@ def test_two_votes_of_one_member_are_no_two_voters(count: Count) -> None:
     second = south.node_author("n2", certificate)
     for twice in (count.vote(SOUTH, expires=START + 500), count.vote(SOUTH, author=second)):
         votes = (count.vote(NORTH), count.vote(SOUTH), twice)
-        assert isinstance(count.tally(*votes), Undecided)
+        assert isinstance(count.tally(*votes), UndecidedTally)
         assert count.permit(*votes) == "vote_twice"
     again = count.vote(SOUTH, REFUSES), count.vote(SOUTH, REFUSES, expires=START + 500)
     assert count.refusal(count.vote(NORTH, REFUSES), *again) == "vote_twice"
@@ -269,7 +277,7 @@ def test_one_key_under_two_names_is_one_voter(count: Count) -> None:
     shared = headed(votes[2], key=votes[1].header.key)
     given = [*votes[:2], shared]
     assert len(countable(given, count.ask, count.intent, count.epoch)) == 2
-    assert isinstance(count.tally(*given), Undecided)
+    assert isinstance(count.tally(*given), UndecidedTally)
     assert count.permit(*given) == "vote_twice"
     refusing = [count.vote(name, REFUSES) for name in (NORTH, SOUTH)]
     bent = headed(count.vote(BOARD, REFUSES), key=refusing[1].header.key)
@@ -282,10 +290,10 @@ def test_one_key_under_two_names_is_one_voter(count: Count) -> None:
 def test_a_quorum_refuses_and_its_causes_are_told(count: Count) -> None:
     votes = [count.vote(name, REFUSES) for name in (NORTH, SOUTH, BOARD)]
     found = count.tally(*votes, count.vote(INSTITUTE, ALLOWS))
-    assert isinstance(found, RefusedByQuorum)
+    assert isinstance(found, RefusalTally)
     assert {vote.member for vote in found.votes} == {NORTH, SOUTH, BOARD}
     assert {cause.code for cause in found.causes} == {"forbidden_class"}
-    assert isinstance(count.tally(*votes[:2], count.vote(INSTITUTE, ALLOWS)), Undecided)
+    assert isinstance(count.tally(*votes[:2], count.vote(INSTITUTE, ALLOWS)), UndecidedTally)
 
 
 def test_who_refuses_one_class_refuses_not_all() -> None:
@@ -299,7 +307,7 @@ def test_who_refuses_one_class_refuses_not_all() -> None:
 def test_who_defers_does_not_refuse(count: Count) -> None:
     votes = [count.vote(name, DEFERS) for name in (NORTH, SOUTH, BOARD)]
     found = count.tally(*votes)
-    assert isinstance(found, Undecided)
+    assert isinstance(found, UndecidedTally)
     assert {cause.code for cause in found.causes} == {"tier_low"}
     assert {need.code for need in found.needs} == {"tier"}
     assert count.refusal(*votes) == "claim_unsupported"
@@ -308,7 +316,7 @@ def test_who_defers_does_not_refuse(count: Count) -> None:
 def test_fewer_than_a_quorum_is_held_and_says_how_many(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH)]
     found = count.tally(*votes)
-    assert isinstance(found, Undecided)
+    assert isinstance(found, UndecidedTally)
     assert [cause.parameters for cause in found.causes if cause.code == "no_quorum"] == [
         {"votes": 2, "quorum": 3}
     ]
@@ -331,7 +339,7 @@ def test_as_many_votes_carry_a_claim_as_there_are_live_owners(count: Count) -> N
     found = count.permitted(*votes)
     assert len(found.votes) == 4
     silent = count.tally(*votes[:3])
-    assert isinstance(silent, Undecided)
+    assert isinstance(silent, UndecidedTally)
     missing = votes[3].member
     assert [c.parameters for c in silent.causes if c.code == "owner_silent"] == [{"member": missing}]
     assert [n.parameters for n in silent.needs if n.code == "consent"] == [{"member": missing}]
@@ -347,13 +355,13 @@ def test_an_owner_of_any_class_is_among_the_voters() -> None:
 
 def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports(count: Count) -> None:
     """Three of four that allow all carry it; the fourth, that allows less, is left out."""
-    less = count.vote(BOARD, says(Mode.RESTRICT, ((0, 1),)))
+    less = count.vote(BOARD, says(OutcomeKind.RESTRICT, ((0, 1),)))
     allowing = [count.vote(name) for name in (NORTH, SOUTH, INSTITUTE)]
     found = count.permitted(less, *allowing)
-    assert found.claims[0].mode is Mode.EXECUTE
+    assert found.claims[0].mode is OutcomeKind.EXECUTE
     assert {vote.member for vote in found.votes} == {NORTH, SOUTH, INSTITUTE}
     narrow = count.permitted(less, *allowing[:2])
-    assert (narrow.claims[0].mode, narrow.claims[0].extent.columns) == (Mode.RESTRICT, ((0, 1),))
+    assert (narrow.claims[0].mode, narrow.claims[0].extent.columns) == (OutcomeKind.RESTRICT, ((0, 1),))
 
 
 @pytest.mark.mostly_slow(8)
@@ -361,28 +369,28 @@ def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports(count
 @pytest.mark.parametrize(
     "worse",
     [
-        says(Mode.RESTRICT, ((0, 2),)),
-        says(Mode.RESTRICT, ((0, 3),), ROWS),
+        says(OutcomeKind.RESTRICT, ((0, 2),)),
+        says(OutcomeKind.RESTRICT, ((0, 3),), ROWS),
         REFUSES,
         DEFERS,
     ],
     ids=["columns", "obligation", "refuses", "defers"],
 )
 def test_one_that_allows_less_does_not_lessen_what_the_others_allow(
-    count: Count, odd: str, worse: ClassJudgement
+    count: Count, odd: str, worse: GroupEvaluation
 ) -> None:
     votes = [count.vote(name, worse if name == odd else ALLOWS) for name in FOUR]
     found = count.permitted(*votes)
     assert (found.claims[0].mode, found.claims[0].extent, found.claims[0].obligations) == (
-        Mode.EXECUTE,
+        OutcomeKind.EXECUTE,
         WHOLE,
         (),
     )
 
 
 def test_more_columns_before_fewer_obligations(count: Count) -> None:
-    wide = says(Mode.RESTRICT, ((0, 3),), ROWS)
-    narrow = says(Mode.RESTRICT, ((0, 1),))
+    wide = says(OutcomeKind.RESTRICT, ((0, 3),), ROWS)
+    narrow = says(OutcomeKind.RESTRICT, ((0, 1),))
     found = count.permitted(
         count.vote(NORTH, wide), count.vote(SOUTH, wide), count.vote(BOARD, narrow), count.vote(INSTITUTE)
     )
@@ -400,7 +408,7 @@ def test_where_a_quorum_needs_all_votes_all_are_tried(count: Count) -> None:
 def test_votes_that_differ_in_the_state_carry_no_claim_together(count: Count) -> None:
     milder = msgspec.structs.replace(STATE, owners=(BOARD,))
     votes = [count.vote(NORTH), count.vote(SOUTH), count.vote(BOARD, says(state=milder))]
-    assert isinstance(count.tally(*votes), Undecided)
+    assert isinstance(count.tally(*votes), UndecidedTally)
     assert count.permit(*votes) == "claim_unsupported"
 
 
@@ -430,16 +438,18 @@ def test_owners_that_are_no_voters_make_a_certificate_no_larger() -> None:
 
 def test_who_is_alone_decides_alone() -> None:
     count = Count(members=(NORTH,))
-    assert isinstance(count.tally(count.vote(NORTH)), PermittedByQuorum)
-    assert isinstance(count.tally(), Undecided)
+    assert isinstance(count.tally(count.vote(NORTH)), PermitTally)
+    assert isinstance(count.tally(), UndecidedTally)
     assert count.permit(count.vote(NORTH)) is None
-    assert isinstance(count.tally(count.vote(NORTH, REFUSES)), RefusedByQuorum)
+    assert isinstance(count.tally(count.vote(NORTH, REFUSES)), RefusalTally)
 
 
 # A permit, read again
 
 
-def claim(index: int = 0, mode: Mode = Mode.EXECUTE, extent: Extent = WHOLE, **fields: Any) -> Claim:
+def claim(
+    index: int = 0, mode: OutcomeKind = OutcomeKind.EXECUTE, extent: Extent = WHOLE, **fields: Any
+) -> Claim:
     given: dict[str, Any] = {"state": STATE, **fields}
     return Claim(index=index, mode=mode, extent=extent, **given)
 
@@ -460,8 +470,8 @@ def claim(index: int = 0, mode: Mode = Mode.EXECUTE, extent: Extent = WHOLE, **f
         ({"claims": (claim(), claim())}, "permit_wrong"),
         ({"claims": (claim(live=(INSTITUTE,)),)}, "owner_silent"),
         ({"claims": (claim(live=(NORTH,)),)}, None),
-        ({"claims": (claim(mode=Mode.RESTRICT),)}, None),
-        ({"claims": (claim(mode=Mode.DEFER),)}, "claim_unsupported"),
+        ({"claims": (claim(mode=OutcomeKind.RESTRICT),)}, None),
+        ({"claims": (claim(mode=OutcomeKind.DEFER),)}, "claim_unsupported"),
         ({"claims": (claim(extent=Extent(items=((0, 0),), columns=((0, 4),))),)}, "claim_unsupported"),
         ({"claims": (claim(extent=Extent(items=((0, 1),), columns=((0, 3),))),)}, "claim_unsupported"),
         ({"claims": (claim(state=msgspec.structs.replace(STATE, tier=1)),)}, "claim_unsupported"),
@@ -496,9 +506,9 @@ def test_each_vote_supports_each_claim() -> None:
 
 def test_an_obligation_or_an_owner_of_one_vote_is_in_the_claim(count: Count) -> None:
     votes = [count.vote(NORTH), count.vote(SOUTH)]
-    obliging = count.vote(BOARD, says(Mode.RESTRICT, ((0, 3),), ROWS))
-    assert count.permit(*votes, obliging, claims=(claim(mode=Mode.RESTRICT),)) == "claim_unsupported"
-    kept = (claim(mode=Mode.RESTRICT, obligations=(ROWS,)),)
+    obliging = count.vote(BOARD, says(OutcomeKind.RESTRICT, ((0, 3),), ROWS))
+    assert count.permit(*votes, obliging, claims=(claim(mode=OutcomeKind.RESTRICT),)) == "claim_unsupported"
+    kept = (claim(mode=OutcomeKind.RESTRICT, obligations=(ROWS,)),)
     assert count.permit(*votes, obliging, claims=kept) is None
     listening = count.vote(BOARD, says(live=(SOUTH,)))
     assert count.permit(*votes, listening) == "claim_unsupported"

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from comity.protocol.bodies.execution import Crossing, Item, ItemClass
+from comity.protocol.bodies.execution import Crossing, OutputPartition, PartitionGroup
 from comity.protocol.decision_inputs.editions import Edition, excess
 from stories import crossing
 from world import NORTH, SOUTH, World
@@ -15,7 +15,9 @@ OUTSIDE = "outside.example"
 
 
 def decided(world: World, *crossings: Crossing, down: tuple[str, ...] = ()) -> Any:
-    group = ItemClass(f"{NORTH}/plain/made", (Item(generation=1),), reversible=True, crossings=crossings)
+    group = PartitionGroup(
+        f"{NORTH}/plain/made", (OutputPartition(generation=1),), reversible=True, crossings=crossings
+    )
     return world.decide(world[NORTH].intent(groups=(group,)), down=down)
 
 

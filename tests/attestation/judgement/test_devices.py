@@ -23,9 +23,9 @@ from comity.attestation.state_machines.requester import (
     EVIDENCE_WAIT_S,
     EvidenceArrived,
     IntentFiled,
-    NewsArrived,
-    SendAsk,
+    SendVoteRequest,
     TimePassed,
+    UpdatesArrived,
 )
 from comity.protocol.bodies.execution import Content
 from comity.protocol.bodies.governance import Endorsement
@@ -296,8 +296,8 @@ def test_the_first_ask_waits_for_the_device_but_not_for_ever() -> None:
         filed = institute.requester.handle(
             START, IntentFiled(intent, (institute.evidence(intent),), attests=True)
         )
-        news = institute.requester.handle(START + 2, NewsArrived((NORTH,)))
-        assert not any(isinstance(each, SendAsk) for each in (*filed, *news))
+        news = institute.requester.handle(START + 2, UpdatesArrived((NORTH,)))
+        assert not any(isinstance(each, SendVoteRequest) for each in (*filed, *news))
         event = EvidenceArrived(intent.id, evidence.attestation, asks=False) if comes else TimePassed()
         now = START + (3 if comes else EVIDENCE_WAIT_S)
         world.carry(institute.requester, institute.requester.handle(now, event), now, frozenset())

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 
 from comity.attestation.evaluation import unblocking_needs as explaining
-from comity.attestation.evaluation.evaluation_context import AssumedNeeds, Case, Fault
+from comity.attestation.evaluation.evaluation_context import AssumedNeeds, EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.evaluation.unblocking_needs import Explanation, explain, grant, supposing
+from comity.attestation.evaluation.unblocking_needs import DeferralExplanation, explain, grant, supposing
 from comity.attestation.state_machines.evaluation_context import build_case
 from comity.attestation.state_machines.vote_request_records import gather
-from comity.protocol.bodies.execution import Ask, ScopeEpoch
-from comity.protocol.bodies.outcome import Mode, Need
+from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
+from comity.protocol.bodies.outcome import Need, OutcomeKind
 from comity.protocol.limits import LIFT_SEARCH_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from world import INSTITUTE, NORTH, RULES, START, World, policy_body
@@ -58,7 +58,7 @@ when { context.tier >= 1 } unless { context.approvals.contains("data-steward") }
 )
 
 
-def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] = ()) -> Case:
+def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] = ()) -> EvaluationContext:
     """The case of an ask that is never sent."""
     organization = world[intent.header.member]
     holdings = organization.holdings
@@ -67,7 +67,7 @@ def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] 
     assert filed is not None
     relied = gather(filed, holdings, START, [r for o in offered if (r := holdings.get(o.id)) is not None])
     epoch = holdings.epoch
-    body = Ask(
+    body = VoteRequest(
         salt=bytes(32),
         intent=intent.id,
         t=START,
@@ -81,33 +81,33 @@ def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] 
     return build_case(governance, holdings, filed, ask, relied.all())
 
 
-def explained(rules: str, *assets: str) -> Explanation:
+def explained(rules: str, *assets: str) -> DeferralExplanation:
     world = World(policy=policy_body(rules))
     return explain(case_of(world, world[INSTITUTE].intent(*assets)))
 
 
-def codes(explanation: Explanation) -> list[set[str]]:
+def codes(explanation: DeferralExplanation) -> list[set[str]]:
     return [
         {f"{need.code}:{next(iter(need.parameters.values()), '')}" for need in lift}
         for lift in explanation.lifts
     ]
 
 
-def modes(explanation: Explanation) -> list[Mode]:
-    assert not isinstance(explanation.judgement, Fault)
+def modes(explanation: DeferralExplanation) -> list[OutcomeKind]:
+    assert not isinstance(explanation.judgement, EvaluationFault)
     return [each.outcome.mode for each in explanation.judgement.classes]
 
 
 def test_what_executes_needs_no_lift() -> None:
     explanation = explained(BASE, "plain/a")
-    assert modes(explanation) == [Mode.EXECUTE]
+    assert modes(explanation) == [OutcomeKind.EXECUTE]
     assert explanation.lifts == ()
 
 
 def test_what_is_refused_has_no_lift() -> None:
     world = World()
     explanation = explain(case_of(world, world[NORTH].intent("forbidden/x")))
-    assert modes(explanation) == [Mode.REFUSE]
+    assert modes(explanation) == [OutcomeKind.REFUSE]
     assert explanation.lifts == ()
 
 
@@ -137,13 +137,13 @@ def test_weight_and_ticket_are_supposed() -> None:
 
 def test_all_deferred_classes_are_lifted_or_it_is_no_lift() -> None:
     explanation = explained(RULES, "pooled", "guarded", "plain/a")
-    assert modes(explanation).count(Mode.DEFER) == 2
+    assert modes(explanation).count(OutcomeKind.DEFER) == 2
     assert codes(explanation) == [{"approval:data-protection-officer", "tier:1"}]
 
 
 def test_a_refused_class_does_not_hinder_the_lift_of_another() -> None:
     explanation = explained(RULES, "pooled", "forbidden/x")
-    assert sorted(modes(explanation)) == [Mode.DEFER, Mode.REFUSE]
+    assert sorted(modes(explanation)) == [OutcomeKind.DEFER, OutcomeKind.REFUSE]
     assert codes(explanation) == [{"approval:data-protection-officer"}]
 
 
@@ -154,8 +154,8 @@ def test_every_lift_is_confirmed_and_minimal() -> None:
 
     def lifted(needs: Sequence[Need]) -> bool:
         judgement = judge(replace(case, granted=supposing(needs)))
-        assert not isinstance(judgement, Fault)
-        return all(each.outcome.mode is not Mode.DEFER for each in judgement.classes)
+        assert not isinstance(judgement, EvaluationFault)
+        return all(each.outcome.mode is not OutcomeKind.DEFER for each in judgement.classes)
 
     assert lifted(lift)
     for left_out in lift:
@@ -189,7 +189,7 @@ unless {{ context.approvals.contains("{name}") }};
     )
     judged: list[AssumedNeeds] = []
 
-    def counted(case: Case) -> Any:
+    def counted(case: EvaluationContext) -> Any:
         judged.append(case.granted)
         return judge(case)
 

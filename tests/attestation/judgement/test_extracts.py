@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.extracts import extract_of
 from stories import permit_of
@@ -24,7 +24,9 @@ ENTRIES = (
     AssetRule(f"{INSTITUTE}/patients", "health", (ColumnClass("name", "personal"),)),
     AssetRule("*/**", "internal"),
 )
-EXTRACT = ItemClass(extract_of(NORTH, f"{INSTITUTE}/patients"), (Item(generation=1),), ("name", "days"))
+EXTRACT = PartitionGroup(
+    extract_of(NORTH, f"{INSTITUTE}/patients"), (OutputPartition(generation=1),), ("name", "days")
+)
 
 
 @pytest.mark.parametrize("edition", [Edition.SECOND, Edition.THIRD])
@@ -35,10 +37,10 @@ def test_an_extract_is_classed_as_its_source_and_is_no_input(edition: Edition) -
     def judged(intent: object) -> tuple:
         return next(iter(world.decide(intent).votes.values())).body.judgements
 
-    child = ItemClass(f"{NORTH}/child", (Item(generation=1),), parents=(0,))
+    child = PartitionGroup(f"{NORTH}/child", (OutputPartition(generation=1),), parents=(0,))
     extract, of_parent = judged(north.intent(groups=(EXTRACT, child), run="both"))
     assert (extract.state.data_classes, extract.outcome.mode) == (
-        (("health",), Mode.RESTRICT) if knows else (("internal",), Mode.EXECUTE)
+        (("health",), OutcomeKind.RESTRICT) if knows else (("internal",), OutcomeKind.EXECUTE)
     )
     made = north.actuate(permit_of(world, north.intent(groups=(EXTRACT,), run="promoted")))
     (of_input,) = judged(north.intent("reader", inputs=(made.id,), run="reader"))

@@ -15,9 +15,15 @@ from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.evaluation_context import build_case
 from comity.attestation.state_machines.stricter_policies import columns_withheld
 from comity.attestation.state_machines.vote_request_records import gather
-from comity.protocol.bodies.execution import ClassJudgement, ColumnNote, Content, Item, ItemClass
+from comity.protocol.bodies.execution import (
+    ColumnAnnotation,
+    Content,
+    GroupEvaluation,
+    OutputPartition,
+    PartitionGroup,
+)
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.bodies.outcome import Mode, Obligation, indices_of
+from comity.protocol.bodies.outcome import Obligation, OutcomeKind, indices_of
 from comity.protocol.decision_inputs.column_classes import column_key, names_without
 from comity.protocol.decision_inputs.editions import Edition, excess
 from comity.protocol.serialization.identifiers import sha256
@@ -59,7 +65,7 @@ class Clinic:
         self.runs = 0
         self.patients = self.make("patients", ("name", "phone", "note", "time"))
 
-    def intent(self, *groups: ItemClass) -> Any:
+    def intent(self, *groups: PartitionGroup) -> Any:
         self.runs += 1
         return self.world[groups[0].asset.partition("/")[0]].intent(groups=groups, run=str(self.runs))
 
@@ -70,29 +76,33 @@ class Clinic:
         share(self.world, NORTH, INSTITUTE)
         return made.id
 
-    def judged(self, *groups: ItemClass) -> tuple[ClassJudgement, ...]:
+    def judged(self, *groups: PartitionGroup) -> tuple[GroupEvaluation, ...]:
         return next(iter(self.world.decide(self.intent(*groups)).votes.values())).body.judgements
 
     def kept(self, *arguments: Any, **more: Any) -> list[str]:
         group = output(*arguments, **more)
         return kept(group, self.judged(group)[0])
 
-    def case(self, group: ItemClass) -> Any:
+    def case(self, group: PartitionGroup) -> Any:
         tracked = self.world.decide(self.intent(group))
         holdings = self.world[tracked.intent.member].holdings
         relied = gather(tracked.intent, holdings, START, ()).all()
         return build_case(holdings.governance(), holdings, tracked.intent, tracked.ask, relied)
 
 
-def output(name: str, columns: Sequence[str] = (), *inputs: bytes, by: str = NORTH, **more: Any) -> ItemClass:
-    return ItemClass(f"{by}/{name}", (Item(generation=1),), tuple(columns), tuple(sorted(inputs)), **more)
+def output(
+    name: str, columns: Sequence[str] = (), *inputs: bytes, by: str = NORTH, **more: Any
+) -> PartitionGroup:
+    return PartitionGroup(
+        f"{by}/{name}", (OutputPartition(generation=1),), tuple(columns), tuple(sorted(inputs)), **more
+    )
 
 
-def kept(group: ItemClass, judged: ClassJudgement) -> list[str]:
+def kept(group: PartitionGroup, judged: GroupEvaluation) -> list[str]:
     return [group.columns[i] for i in sorted(indices_of(judged.outcome.extent.columns))]
 
 
-def under(case: Any, *policies: Any) -> ClassJudgement:
+def under(case: Any, *policies: Any) -> GroupEvaluation:
     edition = case.governance.edition
     bundles = tuple(CompiledPolicy(bytes(32), each, compile_rules(each.rules), edition) for each in policies)
     return judge(replace(case, governance=replace(case.governance, bundles=bundles))).classes[0]
@@ -138,9 +148,11 @@ def test_a_class_follows_a_column_that_joins_have_renamed(*, declares: bool) -> 
 def test_the_second_edition_follows_nothing_and_reads_no_notes() -> None:
     old = Clinic(edition=Edition.SECOND)
     (judged,) = old.judged(output("out/x", ("name", "time"), old.patients))
-    assert (judged.outcome.mode, judged.state.column_classes) == (Mode.EXECUTE, ())
+    assert (judged.outcome.mode, judged.state.column_classes) == (OutcomeKind.EXECUTE, ())
     intent = old.world.decide(old.intent(output("a"))).intent.body
-    noted = msgspec.structs.replace(intent, classes=(output("a", column_notes=(ColumnNote("x", ("y",)),)),))
+    noted = msgspec.structs.replace(
+        intent, classes=(output("a", column_notes=(ColumnAnnotation("x", ("y",)),)),)
+    )
     assert excess(noted, Edition.SECOND) is not None
     assert excess(noted, Edition.THIRD) is None
 
@@ -183,9 +195,9 @@ def test_one_policy_does_not_lower_the_class_that_another_has_given(clinic: Clin
 
 def test_a_note_raises_a_class_and_never_lowers_one(clinic: Clinic) -> None:
     notes = (
-        ColumnNote("name", ("plain",)),
-        ColumnNote("phone", ("harmless",)),
-        ColumnNote("time", ("personal",)),
+        ColumnAnnotation("name", ("plain",)),
+        ColumnAnnotation("phone", ("harmless",)),
+        ColumnAnnotation("time", ("personal",)),
     )
     columns = ("name", "phone", "time", "day")
     assert clinic.kept("out/x", columns, clinic.patients, column_notes=notes) == ["day"]
@@ -195,7 +207,9 @@ def test_a_note_raises_a_class_and_never_lowers_one(clinic: Clinic) -> None:
 
 @pytest.mark.parametrize("columns", [(), ("who", "time")])
 def test_a_class_follows_a_column_that_is_renamed(clinic: Clinic, columns: tuple[str, ...]) -> None:
-    made = clinic.make("a", columns, clinic.patients, column_notes=(ColumnNote("who", sources=("NAME",)),))
+    made = clinic.make(
+        "a", columns, clinic.patients, column_notes=(ColumnAnnotation("who", sources=("NAME",)),)
+    )
     assert clinic.kept("out/x", ("who", "time"), made) == ["time"]
 
 
@@ -208,9 +222,9 @@ def test_classes_pass_through_a_step_that_declares_no_columns(clinic: Clinic) ->
 
 def test_a_step_that_declares_no_columns_gets_no_withheld_column_out(clinic: Clinic) -> None:
     (judged,) = clinic.judged(output("out/x", (), clinic.patients))
-    assert (judged.outcome.mode, judged.outcome.obligations) == (Mode.RESTRICT, (WITHOUT,))
+    assert (judged.outcome.mode, judged.outcome.obligations) == (OutcomeKind.RESTRICT, (WITHOUT,))
     within = clinic.make("out/y", (), clinic.patients, has=("note", "time"))
-    assert clinic.judged(output("out/next", (), within))[0].outcome.mode is Mode.EXECUTE
+    assert clinic.judged(output("out/next", (), within))[0].outcome.mode is OutcomeKind.EXECUTE
     beyond = clinic.make("out/z", (), clinic.patients, has=("Name", "time"))
     (reader,) = clinic.judged(output("next", (), beyond))
     assert [cause.code for cause in reader.outcome.causes] == ["column_not_permitted"]
@@ -219,7 +233,7 @@ def test_a_step_that_declares_no_columns_gets_no_withheld_column_out(clinic: Cli
 def test_classes_pass_from_parents_in_one_intent(clinic: Clinic) -> None:
     groups = (
         output("a", (), clinic.patients),
-        output("b", (), parents=(0,), column_notes=(ColumnNote("who", sources=("name",)),)),
+        output("b", (), parents=(0,), column_notes=(ColumnAnnotation("who", sources=("name",)),)),
         output("out/c", ("who", "time"), parents=(1,)),
         output("out/d", (), parents=(1,)),
         output("out/e", (), parents=(3,)),
@@ -273,7 +287,7 @@ def test_a_wide_table_passes_on_the_listing_of_its_entry() -> None:
 
 @pytest.mark.slow
 def test_columns_that_no_header_can_name_give_their_class_to_all(clinic: Clinic) -> None:
-    notes = tuple(ColumnNote(name, ("personal",)) for name in WIDE[::2])
+    notes = tuple(ColumnAnnotation(name, ("personal",)) for name in WIDE[::2])
     made = clinic.make("a", WIDE, column_notes=notes)
     assert clinic.kept("out/x", (*WIDE[:4], "new"), made) == ["new"]
 
@@ -287,9 +301,9 @@ def test_origins_are_left_out_before_a_class_is_lost() -> None:
 
 
 def test_more_classes_than_a_state_holds_refuse(clinic: Clinic) -> None:
-    notes = tuple(ColumnNote(f"c{n}", (f"class{n}",)) for n in range(33))
+    notes = tuple(ColumnAnnotation(f"c{n}", (f"class{n}",)) for n in range(33))
     (judged,) = clinic.judged(output("a", column_notes=notes))
-    assert judged.outcome.mode is Mode.REFUSE
+    assert judged.outcome.mode is OutcomeKind.REFUSE
     assert "classes_many" in {cause.code for cause in judged.outcome.causes}
 
 
@@ -327,7 +341,7 @@ def test_an_entry_classes_columns_by_their_last_words() -> None:
 def test_a_class_by_a_wildcard_follows_the_columns_that_an_input_has(columns: tuple[str, ...]) -> None:
     clinic = Clinic(naming(entry("people"), *NAMES), edition=Edition.FOURTH)
     people = clinic.make("people", columns, has=("contact_email", "days"))
-    notes = (ColumnNote("to", sources=("contact_email",)),)
+    notes = (ColumnAnnotation("to", sources=("contact_email",)),)
     asked = ("contact_email", "to", "work_email", "days")
     assert clinic.kept("out/x", asked, people, column_notes=notes) == ["work_email", "days"]
 

@@ -8,18 +8,18 @@ import pytest
 
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.protocol.bodies.execution import ClassJudgement, Item, ItemClass
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.execution import GroupEvaluation, OutputPartition, PartitionGroup
+from comity.protocol.bodies.outcome import OutcomeKind
 from stories import Pooled, permit_of, share
 from world import ENGINES, INSTITUTE, NORTH, World
 
 
-def making(*names: str, **parents: tuple[int, ...]) -> tuple[ItemClass, ...]:
+def making(*names: str, **parents: tuple[int, ...]) -> tuple[PartitionGroup, ...]:
     """Classes of these assets, each with the positions of those that it is made from."""
     return tuple(
-        ItemClass(
+        PartitionGroup(
             f"{NORTH}/{name}",
-            (Item(generation=1),),
+            (OutputPartition(generation=1),),
             columns=("inst",) if name == "released" else (),
             parents=tuple(parents.get(name, ())),
         )
@@ -27,7 +27,7 @@ def making(*names: str, **parents: tuple[int, ...]) -> tuple[ItemClass, ...]:
     )
 
 
-def judged(world: World, *groups: ItemClass) -> tuple[Any, tuple[ClassJudgement, ...]]:
+def judged(world: World, *groups: PartitionGroup) -> tuple[Any, tuple[GroupEvaluation, ...]]:
     tracked = world.decide(world[NORTH].intent(groups=groups))
     vote = next(iter(tracked.votes.values()))
     return tracked, vote.body.judgements
@@ -49,14 +49,19 @@ def test_nothing_is_made_from_a_refused_parent() -> None:
     tracked, judgements = judged(
         World(), *making("forbidden/a", "middle", "last", "plain/alone", middle=(0,), last=(1,))
     )
-    assert [each.outcome.mode for each in judgements] == [Mode.REFUSE, Mode.REFUSE, Mode.REFUSE, Mode.EXECUTE]
+    assert [each.outcome.mode for each in judgements] == [
+        OutcomeKind.REFUSE,
+        OutcomeKind.REFUSE,
+        OutcomeKind.REFUSE,
+        OutcomeKind.EXECUTE,
+    ]
     assert "parent_refused" in {cause.code for cause in judgements[1].outcome.causes}
     assert [claim.index for claim in tracked.permit.body.claims] == [3]
 
 
 def test_a_child_waits_for_what_its_parent_needs() -> None:
     _, (parent, child) = judged(World(), *making("pooled", "report", report=(0,)))
-    assert parent.outcome.mode is child.outcome.mode is Mode.DEFER
+    assert parent.outcome.mode is child.outcome.mode is OutcomeKind.DEFER
     assert child.outcome.needs == parent.outcome.needs
     assert "parent_deferred" in {cause.code for cause in child.outcome.causes}
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from asked import Asked
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, released, share
@@ -97,7 +97,7 @@ def test_a_name_that_is_too_long_is_left_out_and_harms_nobody() -> None:
     world = World(policy=policy_body(RULES + DEMANDING))
     institute = world[INSTITUTE]
     path = "/".join(["plain", *["x" * 100] * 2])
-    group = ItemClass(asset=f"{INSTITUTE}/{path}", items=(Item(generation=1),))
+    group = PartitionGroup(asset=f"{INSTITUTE}/{path}", items=(OutputPartition(generation=1),))
     made = institute.actuate(permit_of(world, institute.intent(groups=(group,))))
     institute.holdings.admit([institute.checked(made.id, "y" * 200), institute.checked(made.id, "z")])
     tracked = world.decide(institute.intent("plain/a", inputs=(made.id,), run="2"))

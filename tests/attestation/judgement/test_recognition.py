@@ -14,13 +14,13 @@ from comity.attestation.evaluation.recognition import accept_voucher
 from comity.attestation.state_machines.voucher_lookup import standing_vouchers
 from comity.attestation.state_machines.voucher_planning import RENEW_S, SMALL_MAX
 from comity.node.messages.coded_reasons import cause_form
-from comity.protocol.bodies.execution import Crossing, Item, ItemClass
+from comity.protocol.bodies.execution import Crossing, OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.decision_inputs.editions import Edition, excess
 from comity.protocol.decision_inputs.vouchers import (
     Destination,
-    RecognisedEpoch,
-    ToVouch,
+    RecognizedEpoch,
+    VoucherCandidate,
     origin_of,
     stand_in,
 )
@@ -49,7 +49,7 @@ class Story:
     border: Border
     version: SignedRecord
     crossing: Crossing
-    wanted: ToVouch
+    wanted: VoucherCandidate
 
     def decided(self, crossing=None, **changes):
         now = changes.pop("now", START)
@@ -144,7 +144,7 @@ def classed(story):
     """A version whose column `age` is classed, and which SOUTH owns as a member of both coalitions."""
     south = story.border.lower[SOUTH]
     intent = south.intent("released", columns=("age", "time", "inst"), run="classed")
-    intent = south.intent(groups=(replace(decode_body(intent).classes[0], items=(Item(2, "a"),)),))
+    intent = south.intent(groups=(replace(decode_body(intent).classes[0], items=(OutputPartition(2, "a"),)),))
     return story.border.crossing(south.actuate(permit_of(story.border.lower, intent)))
 
 
@@ -277,7 +277,7 @@ def test_a_carrier_cannot_found_a_region_of_its_own(story):
     own = World((NORTH,), edition=Edition.FOURTH)
     false = Border(own, story.border.upper, NORTH)
     made = own[NORTH].actuate(permit_of(own, own[NORTH].intent("plain/x")))
-    wanted = ToVouch(
+    wanted = VoucherCandidate(
         (made.id,), replace(made.header.governance, authority_classes=()), story.wanted.asset, "care"
     )
     (voucher,) = false.carry(wanted)
@@ -329,7 +329,7 @@ def test_any_member_can_bring_the_epoch_that_a_carrier_hides(ballots):
     chosen = commits(region, later, REGION[:3] * ballots)
 
     def brought(epoch, *chosen):
-        body = RecognisedEpoch(NO_SALT, epoch.encoded(), tuple(each.encoded() for each in chosen))
+        body = RecognizedEpoch(NO_SALT, epoch.encoded(), tuple(each.encoded() for each in chosen))
         return upper[BOARD].node.write("recognised_epoch", body, START, subject=(region.genesis.id,))
 
     upper.tell(brought(region.genesis), brought(later, *chosen[:2]) if ballots else brought(upper.genesis))
@@ -370,7 +370,7 @@ def test_a_result_needs_a_voucher_for_each_input(story):
 def test_an_output_of_the_same_step_passes_its_crossings_on(story):
     story.border.carry(story.wanted)
     first = decode_body(story.border.intent(story.crossing)).classes[0]
-    second = ItemClass(f"{NORTH}/shared/second", (Item(generation=1),), parents=(0,))
+    second = PartitionGroup(f"{NORTH}/shared/second", (OutputPartition(generation=1),), parents=(0,))
     upper = story.border.upper
     made = upper[NORTH].actuate(permit_of(upper, upper[NORTH].intent(groups=(first, second))), 1)
     share(upper, NORTH, INSTITUTE)
@@ -482,7 +482,9 @@ def test_a_verifier_names_only_the_voucher_of_the_partition_that_was_made(story)
     story.border.carry(story.wanted, wanted)
     upper = story.border.upper
     groups = tuple(
-        ItemClass(f"{NORTH}/shared/regional", (Item(partition=name, generation=1),), crossings=(each,))
+        PartitionGroup(
+            f"{NORTH}/shared/regional", (OutputPartition(partition=name, generation=1),), crossings=(each,)
+        )
         for name, each in (("mon", story.crossing), ("tue", other))
     )
     made = upper[NORTH].actuate(upper.decide(upper[NORTH].intent(groups=groups)).permit.record, 1)

@@ -5,7 +5,7 @@ import pytest
 
 from comity.attestation.policy.lint import lint
 from comity.node.coalition.policy_editions import require_known_rules
-from comity.protocol.bodies.execution import CodeReference, Item, ItemClass
+from comity.protocol.bodies.execution import CodeReference, OutputPartition, PartitionGroup
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, REVIEWED
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
@@ -46,7 +46,9 @@ class Story:
         return record
 
     def group(self, asset="coded", inputs=(), source=SOURCE):
-        return ItemClass(f"{INSTITUTE}/plain/{asset}", (Item(generation=1),), inputs=inputs, source=source)
+        return PartitionGroup(
+            f"{INSTITUTE}/plain/{asset}", (OutputPartition(generation=1),), inputs=inputs, source=source
+        )
 
     def intent(self, asset="coded", inputs=(), source=SOURCE, **more):
         self.runs += 1

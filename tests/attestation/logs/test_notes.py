@@ -11,8 +11,8 @@ import pytest
 from comity.attestation.logs.notes import (
     COSIGNS,
     SIGNS,
-    Line,
-    Note,
+    SignatureLine,
+    SignedNote,
     Verifier,
     checkpoint_of,
     cosign,
@@ -22,7 +22,7 @@ from comity.attestation.logs.notes import (
     to_base64,
 )
 from comity.attestation.logs.origins import is_in, origin_of, signed_checkpoint
-from comity.attestation.logs.witness import AddCheckpoint, parse_request
+from comity.attestation.logs.witness import AddCheckpointRequest, parse_request
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, NAME_BYTES_MAX, NOTE_BYTES_MAX, NOTE_LINES_MAX
@@ -53,7 +53,10 @@ def mutations(data, count):
     ("data", "again"),
     [
         (NOTE.encoded(), lambda data: parse_note(data).encoded()),
-        (AddCheckpoint(3, tuple(ids(3)), b"note").encoded(), lambda data: parse_request(data).encoded()),
+        (
+            AddCheckpointRequest(3, tuple(ids(3)), b"note").encoded(),
+            lambda data: parse_request(data).encoded(),
+        ),
         (str(WITNESS).encode(), lambda data: str(parse_verifier(as_text(data))).encode()),
     ],
     ids=["note", "request", "verifier"],
@@ -88,30 +91,33 @@ def test_a_changed_note_never_gives_another_checkpoint_or_time(thorough):
 )
 def test_a_malformed_checkpoint_is_refused(text):
     with pytest.raises(DecodeError):
-        checkpoint_of(Note(text.format(root=to_base64(ROOT)), ()))
+        checkpoint_of(SignedNote(text.format(root=to_base64(ROOT)), ()))
 
 
 def test_a_note_has_bounds_and_holds_sixteen_large_signatures():
-    many = [Line(f"witness-{number}.example", bytes(4), b"x") for number in range(NOTE_LINES_MAX)]
+    many = [SignatureLine(f"witness-{number}.example", bytes(4), b"x") for number in range(NOTE_LINES_MAX)]
     full = NOTE.with_lines(LINE, *many)
     assert parse_note(full.encoded()).lines == (*NOTE.lines, *many[:-2])
     large = NOTE.with_lines(*(replace(each, signature=bytes(8 + 2_420)) for each in many[:16]))
     assert parse_note(large.encoded()) == large
-    for over in (Note(NOTE.text, (*full.lines, LINE)), Note("x" * NOTE_BYTES_MAX + "\n", NOTE.lines)):
+    for over in (
+        SignedNote(NOTE.text, (*full.lines, LINE)),
+        SignedNote("x" * NOTE_BYTES_MAX + "\n", NOTE.lines),
+    ):
         with pytest.raises(DecodeError, match="at most"):
             parse_note(over.encoded())
 
 
 def test_only_the_first_line_of_a_key_counts():
     wrong = tuple(replace(each, signature=flipped(each.signature, -1)) for each in NOTE.lines)
-    before, after = Note(NOTE.text, wrong + NOTE.lines), Note(NOTE.text, NOTE.lines + wrong)
+    before, after = SignedNote(NOTE.text, wrong + NOTE.lines), SignedNote(NOTE.text, NOTE.lines + wrong)
     assert (before.is_signed_by(LOG), before.cosignature(WITNESS)) == (False, None)
     assert (after.is_signed_by(LOG), after.cosignature(WITNESS)) == (True, (AT, LINE))
 
 
 def test_a_key_verifies_only_signatures_of_its_type():
     signs, cosigns = replace(WITNESS, type=SIGNS), replace(LOG, type=COSIGNS)
-    note = Note(NOTE.text, (replace(NOTE.lines[0], key_id=cosigns.id), replace(LINE, key_id=signs.id)))
+    note = SignedNote(NOTE.text, (replace(NOTE.lines[0], key_id=cosigns.id), replace(LINE, key_id=signs.id)))
     assert (note.is_signed_by(cosigns), note.cosignature(signs)) == (False, None)
 
 

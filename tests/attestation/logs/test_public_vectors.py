@@ -18,7 +18,7 @@ import pytest
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier, sign_note
 from comity.attestation.logs.tree import (
-    GrowingTree,
+    IncrementalMerkleTree,
     consistency_proof,
     inclusion_proof,
     is_consistent,
@@ -55,10 +55,13 @@ def test_the_roots_and_proofs_of_certificate_transparency():
         rows = re.findall(r"\{(\d+),\s+(\d+),\s+(\d+),(.*?)\}\}", source[function], re.DOTALL)
         return [(int(at), int(size), hashes_in(rest)[: int(count)]) for at, size, count, rest in rows]
 
-    leaves, roots = hashes_in(source["getInputs"]), [GrowingTree().root(), *hashes_in(source["getRoots"])]
+    leaves, roots = (
+        hashes_in(source["getInputs"]),
+        [IncrementalMerkleTree().root(), *hashes_in(source["getRoots"])],
+    )
     paths, consistent = proofs("getInclusionTestVector"), proofs("getConsistencyProofs")
     assert (len(leaves), len(paths), len(consistent)) == (8, 6, 4)
-    assert [GrowingTree(leaves[:size]).root() for size in range(9)] == roots
+    assert [IncrementalMerkleTree(leaves[:size]).root() for size in range(9)] == roots
     # These vectors count leaves from 1, and the first one is invalid.
     for number, size, proof in paths:
         assert is_included(leaf_hash(leaves[number - 1]), number - 1, size, proof, roots[size]) == (size > 0)

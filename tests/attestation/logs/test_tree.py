@@ -9,7 +9,7 @@ import pytest
 
 from comity.attestation.logs.tree import (
     EMPTY,
-    GrowingTree,
+    IncrementalMerkleTree,
     consistency_proof,
     inclusion_proof,
     is_consistent,
@@ -34,7 +34,7 @@ def places(thorough):
 
 @pytest.mark.slow
 def test_a_growing_tree_has_the_root_of_the_rfc_at_each_size():
-    tree, leaves = GrowingTree(), ids(130)
+    tree, leaves = IncrementalMerkleTree(), ids(130)
     for size, leaf in enumerate(leaves):
         assert (tree.size, tree.root()) == (size, rfc_root(leaves[:size]))
         tree.add(leaf)

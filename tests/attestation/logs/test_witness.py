@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from comity.attestation.logs.notes import Checkpoint
 from comity.attestation.logs.tree import EMPTY, consistency_proof, roots_by
 from comity.attestation.logs.witness import (
-    AddCheckpoint,
+    AddCheckpointRequest,
     continues,
     parse_request,
     two_histories,
@@ -42,26 +42,29 @@ def test_a_witness_cosigns_only_a_tree_that_continues_the_one_it_holds():
         held = over(LEAVES[:old]).checkpoint
         for at in range(size + 1):
             leaves = forked(size, at)
-            request, new = AddCheckpoint(old, tuple(rfc_proof(old, leaves)), b""), over(leaves).checkpoint
+            request, new = (
+                AddCheckpointRequest(old, tuple(rfc_proof(old, leaves)), b""),
+                over(leaves).checkpoint,
+            )
             assert continues(held, request, new) == (at >= old)
-        assert not continues(held, AddCheckpoint(0, (), b""), new)
-        assert not continues(new, AddCheckpoint(size, (), b""), over(LEAVES[: size - 1]).checkpoint)
+        assert not continues(held, AddCheckpointRequest(0, (), b""), new)
+        assert not continues(new, AddCheckpointRequest(size, (), b""), over(LEAVES[: size - 1]).checkpoint)
 
 
 def test_the_first_checkpoint_comes_from_the_size_zero_without_a_proof():
-    new, first = over(LEAVES).checkpoint, AddCheckpoint(0, (), b"")
+    new, first = over(LEAVES).checkpoint, AddCheckpointRequest(0, (), b"")
     assert continues(None, first, new)
     assert continues(None, first, Checkpoint(ORIGIN, 0, EMPTY))
     assert not continues(None, first, Checkpoint(ORIGIN, 0, new.root))
-    assert not continues(None, AddCheckpoint(0, (new.root,), b""), new)
-    assert not continues(None, AddCheckpoint(new.size, (), b""), new)
+    assert not continues(None, AddCheckpointRequest(0, (new.root,), b""), new)
+    assert not continues(None, AddCheckpointRequest(new.size, (), b""), new)
 
 
 def test_a_request_has_at_most_63_hashes():
-    longest = AddCheckpoint(1, tuple(ids(63)), b"note")
+    longest = AddCheckpointRequest(1, tuple(ids(63)), b"note")
     assert parse_request(longest.encoded()) == longest
     with pytest.raises(DecodeError):
-        parse_request(AddCheckpoint(1, tuple(ids(64)), b"note").encoded())
+        parse_request(AddCheckpointRequest(1, tuple(ids(64)), b"note").encoded())
 
 
 @pytest.mark.slow
@@ -82,7 +85,7 @@ def test_no_proof_is_made_or_accepted_against_one_history():
             assert two_histories(held, new, proof, root) is None
             assert two_histories(new, held, proof, root) is None
         for proof, root in product(proofs[:2], roots):
-            shown = AddCheckpoint(old, (root, *proof), new.note.encoded())
+            shown = AddCheckpointRequest(old, (root, *proof), new.note.encoded())
             assert not with_two_histories(
                 replace(form, records=(held.note.encoded(), shown.encoded())), KNOWN
             )
@@ -101,7 +104,8 @@ def test_a_proof_needs_one_log_and_the_signatures_of_its_key():
         replace(proof, rule="two_votes"),
         replace(proof, records=proof.records[::-1]),
         replace(
-            proof, records=(proof.records[0], AddCheckpoint(5, (), over(other).note.encoded()).encoded())
+            proof,
+            records=(proof.records[0], AddCheckpointRequest(5, (), over(other).note.encoded()).encoded()),
         ),
     ):
         assert with_two_histories(wrong, both) is None

@@ -6,19 +6,19 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.evaluation.evaluation_context import Fault
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.attestation.evaluation.evaluation_context import EvaluationFault
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.voter import (
-    AskArrived,
-    Decline,
+    SendDecline,
     SendVote,
     StoreRecords,
     StoreVote,
     Voter,
+    VoteRequestArrived,
 )
-from comity.protocol.bodies.execution import Ask, ScopeEpoch
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, START_MARGIN_S
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -36,7 +36,7 @@ class Door:
         self.intent = self.north.intent("plain/a")
         self.credential = self.north.credentials["automation/main"][1]
 
-    def ask(self, t: int = START, *, author: Author | None = None, **changes: Any) -> SignedRecord:
+    def ask(self, t: int = START, *, author: SigningIdentity | None = None, **changes: Any) -> SignedRecord:
         genesis = self.world.genesis.id
         fields: dict[str, Any] = {
             "intent": self.intent.id,
@@ -44,19 +44,19 @@ class Door:
             "relied": (self.credential.id,),
             **changes,
         }
-        return (author or self.north.node).write("ask", Ask(salt=NO_SALT, t=t, **fields), t)
+        return (author or self.north.node).write("ask", VoteRequest(salt=NO_SALT, t=t, **fields), t)
 
     def effects(self, ask: SignedRecord, now: int = START, *attached: SignedRecord) -> tuple[Any, ...]:
-        return self.south.voter.handle(now, AskArrived(ask, attached or (self.intent,)))
+        return self.south.voter.handle(now, VoteRequestArrived(ask, attached or (self.intent,)))
 
-    def decline(self, ask: SignedRecord, now: int = START) -> Decline:
-        (decline,) = [effect for effect in self.effects(ask, now) if isinstance(effect, Decline)]
+    def decline(self, ask: SignedRecord, now: int = START) -> SendDecline:
+        (decline,) = [effect for effect in self.effects(ask, now) if isinstance(effect, SendDecline)]
         return decline
 
     def answer(self, ask: SignedRecord, now: int = START) -> str:
         """The code of a decline, or `vote`."""
         effects = self.effects(ask, now)
-        declines = [effect for effect in effects if isinstance(effect, Decline)]
+        declines = [effect for effect in effects if isinstance(effect, SendDecline)]
         if declines:
             assert not any(isinstance(effect, SendVote | StoreVote) for effect in effects)
             assert declines[0].ask == ask.id
@@ -129,13 +129,15 @@ def test_an_ask_under_a_key_that_nobody_vouches_for_yet_names_who_could(door: Do
 
 
 def test_an_ask_whose_signature_is_wrong_is_unreadable(door: Door) -> None:
-    mine = Author(NORTH, door.south.node.signer, bytes(32), door.north.certificate.id, door.world.genesis.id)
+    mine = SigningIdentity(
+        NORTH, door.south.node.signer, bytes(32), door.north.certificate.id, door.world.genesis.id
+    )
     assert door.answer(door.ask(author=mine)) == "ask_unreadable"
 
 
 def test_without_taxonomy_or_policies_there_is_no_vote(door: Door) -> None:
     for lacking in ("taxonomy", "policy"):
-        holdings = Holdings(ENGINES)
+        holdings = RecordSet(ENGINES)
         holdings.adopt(door.world.genesis)
         holdings.admit([r for r in door.world.common if r.header.kind != lacking])
         door.south.voter = Voter(door.south.node, holdings, START - 3_600)
@@ -155,7 +157,7 @@ def test_the_ask_names_the_epoch_in_force_for_its_scope(door: Door) -> None:
     held = door.north.holdings.get(vote.id)
     assert held is not None
     outcome = held.body.judgements[0].outcome
-    assert (outcome.mode, {cause.code for cause in outcome.causes}) == (Mode.REFUSE, {"scope_wrong"})
+    assert (outcome.mode, {cause.code for cause in outcome.causes}) == (OutcomeKind.REFUSE, {"scope_wrong"})
 
 
 def test_what_is_not_held_is_named_within_a_bound(door: Door) -> None:
@@ -173,7 +175,7 @@ def test_an_intent_is_an_intent(door: Door) -> None:
 
 def test_a_fault_of_the_judgement_is_no_vote(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """Law 4: whoever cannot judge abstains, and abstention supports nothing."""
-    fault = Fault("policy_fault", "policy_rule_error")
+    fault = EvaluationFault("policy_fault", "policy_rule_error")
     monkeypatch.setattr("comity.attestation.state_machines.voter.judge", lambda case: fault)
     assert door.answer(door.ask()) == "policy_fault"
 

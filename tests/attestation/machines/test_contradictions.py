@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.signing import sign_record
-from comity.attestation.state_machines.record_set import CONTRADICTIONS_MAX, Holdings
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.attestation.state_machines.record_set import CONTRADICTIONS_MAX, RecordSet
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.contradictions import accused_by, contradict, proof_of
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, VOTE_BYTES_MAX
@@ -40,13 +40,13 @@ class Story:
         assert found is not None
         return found
 
-    def another_vote(self, by: Author | None = None, **changes: Any) -> SignedRecord:
+    def another_vote(self, by: SigningIdentity | None = None, **changes: Any) -> SignedRecord:
         body = msgspec.structs.replace(
             self.vote.body, **{"salt": NO_SALT, "expires": self.vote.body.expires - 1, **changes}
         )
         return (by or self.world[SOUTH].node).write("vote", body, START, subject=(body.intent,))
 
-    def another_ask(self, by: Author | None = None, **changes: Any) -> SignedRecord:
+    def another_ask(self, by: SigningIdentity | None = None, **changes: Any) -> SignedRecord:
         body = msgspec.structs.replace(
             self.tracked.ask.body, **{"salt": NO_SALT, "relied": (sha256(b"x"),), **changes}
         )
@@ -56,14 +56,14 @@ class Story:
         """A proof by the north, whatever it shows."""
         said = sorted((one, other), key=lambda r: r.id)
         rule = {"vote": "two_votes", "ask": "two_asks"}.get(one.header.kind, "two_actuations")
-        body = Misbehaviour(salt=NO_SALT, rule=rule, records=tuple(r.encoded() for r in said))
+        body = MisbehaviorProof(salt=NO_SALT, rule=rule, records=tuple(r.encoded() for r in said))
         subject = changes.pop("subject", (one.id, other.id))
         body = msgspec.structs.replace(body, **changes)
         return self.world[NORTH].node.write("misbehaviour", body, START, subject=subject)
 
 
-def holdings_of(world: World, records: Sequence[SignedRecord] = ()) -> Holdings:
-    holdings = Holdings(ENGINES)
+def holdings_of(world: World, records: Sequence[SignedRecord] = ()) -> RecordSet:
+    holdings = RecordSet(ENGINES)
     holdings.adopt(world.genesis)
     holdings.admit(world.common)
     holdings.admit(records)
@@ -129,7 +129,7 @@ def test_what_may_be_said_beside_each_other(story: Story, name: str) -> None:
 def test_a_proof_that_shows_nothing_is_none(story: Story) -> None:
     one, other = story.vote.record, story.another_vote()
     broken = assemble(other.header_bytes, other.body_bytes, (replace(other.signatures[0], value=bytes(64)),))
-    foreign = Author(
+    foreign = SigningIdentity(
         SOUTH, story.world[SOUTH].node.signer, bytes(32), story.world[SOUTH].certificate.id, sha256(b"x")
     )
     wrong = {
@@ -164,7 +164,7 @@ def test_a_proof_of_a_rule_of_a_later_version_is_held_and_shows_nothing(story: S
 
 def test_a_proof_waits_for_who_vouches_for_what_it_shows(story: Story) -> None:
     proof = story.proof(story.vote.record, story.another_vote())
-    holdings = Holdings(ENGINES)
+    holdings = RecordSet(ENGINES)
     holdings.adopt(story.world.genesis)
     holdings.admit([r for r in story.world.common if r.header.member != SOUTH])
     assert holdings.admit([proof]).parked == (proof,)
@@ -196,7 +196,7 @@ def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store(story: S
         for run in ("one", "two")
     )
     stored = {one.id: one}
-    holdings = Holdings(
+    holdings = RecordSet(
         ENGINES, stored.get, load_slot=lambda slot: [one] if slot[1].endswith("plain/b") else []
     )
     holdings.adopt(story.world.genesis)

@@ -10,23 +10,23 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.state_machines.requester import (
     RETURNS_MAX,
-    AskAgain,
     Effect,
     Event,
     IntentFiled,
     IntentWithdrawn,
-    NewsArrived,
     Requester,
-    SendAsk,
-    StandingChanged,
-    StoreOwn,
+    RevoteRequested,
+    SendVoteRequest,
+    StatusChanged,
+    StoreOwnRecords,
     TimePassed,
+    UpdatesArrived,
     WakeAt,
 )
-from comity.attestation.state_machines.tracked_intent import Standing, TrackedIntent
+from comity.attestation.state_machines.tracked_intent import IntentStatus, TrackedIntent
 from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
 from comity.attestation.state_machines.voter import Voter
-from comity.protocol.bodies.execution import Ask, Observation
+from comity.protocol.bodies.execution import Observation, VoteRequest
 from comity.protocol.limits import ASK_AGE_S_MAX, ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN, ASKS_PER_INTENT_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
@@ -60,13 +60,13 @@ class Waiting:
     def note(self, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
             match effect:
-                case StoreOwn(records):
+                case StoreOwnRecords(records):
                     self.stored.extend(records)
                 case WakeAt(at):
                     self.wakes.append(at)
-                case StandingChanged(_, standing):
+                case StatusChanged(_, standing):
                     self.settled.append(standing)
-                case SendAsk():
+                case SendVoteRequest():
                     self.asked.append(self.now - START)
                     carried = self.requester
                     self.note(tuple(self.world.carry(carried, (effect,), self.now, self.down)))
@@ -85,12 +85,12 @@ class Waiting:
         assert found is not None
         return found
 
-    def standing(self) -> Standing:
+    def standing(self) -> IntentStatus:
         return self.tracked.standing
 
     def asks(self) -> list[int]:
         bodies = [decode_body(record) for record in self.stored if record.header.kind == "ask"]
-        return [body.t for body in bodies if isinstance(body, Ask)]
+        return [body.t for body in bodies if isinstance(body, VoteRequest)]
 
     def restart(self) -> None:
         """A new process, an hour later, that runs at once."""
@@ -155,8 +155,8 @@ def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_s
     held.past(lambda: held.tracked.standing == "held")
     asked = len(held.asked)
     held.tell(IntentWithdrawn(held.intent.id))
-    held.tell(NewsArrived((SOUTH, BOARD)))
-    held.tell(AskAgain(held.intent.id))
+    held.tell(UpdatesArrived((SOUTH, BOARD)))
+    held.tell(RevoteRequested(held.intent.id))
     held.past(lambda: False)
     assert (held.tracked.standing, held.settled[-1], len(held.asked)) == ("withdrawn", "withdrawn", asked)
     decided = Waiting()
@@ -177,7 +177,7 @@ def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times(held: Wa
     assert "held" in held.settled
     assert [cause.code for cause in held.tracked.causes] == ["no_quorum"]
     # Nothing opens it again.
-    for event in (NewsArrived((SOUTH, BOARD)), AskAgain(held.intent.id), TimePassed()):
+    for event in (UpdatesArrived((SOUTH, BOARD)), RevoteRequested(held.intent.id), TimePassed()):
         held.now += 10_000
         held.tell(event)
     assert len(held.asked) == ASKS_PER_INTENT_MAX
@@ -197,7 +197,7 @@ def test_a_member_that_becomes_reachable_is_asked_at_once_under_the_same_intent(
     held.past(lambda: held.tracked.standing == "held")
     held.now += 100
     held.down = frozenset({BOARD})
-    held.tell(NewsArrived((SOUTH,)))
+    held.tell(UpdatesArrived((SOUTH,)))
     assert held.asked[-1] == held.now - START
     assert held.tracked.standing == "permitted"
     assert held.tracked.permit is not None
@@ -208,7 +208,7 @@ def test_who_is_back_while_votes_are_waited_for_is_asked_after_that(held: Waitin
     held.past(lambda: len(held.asked) == 8)
     held.now += 2
     held.down = frozenset({BOARD})
-    held.tell(NewsArrived((SOUTH,)))
+    held.tell(UpdatesArrived((SOUTH,)))
     assert (held.tracked.standing, len(held.asked)) == ("asking", 8)
     held.past(lambda: held.tracked.standing != "asking")
     assert held.standing() == "permitted"
@@ -219,7 +219,7 @@ def test_who_is_back_and_does_not_vote_shortens_no_pause(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 4)
     held.past(lambda: held.tracked.standing == "held")
     held.now += 30
-    held.tell(NewsArrived((SOUTH,)))
+    held.tell(UpdatesArrived((SOUTH,)))
     assert len(held.asked) == 5
     held.past(lambda: len(held.asked) == 6)
     assert held.asked[5] - held.asked[4] == VOTES_WAIT_S + PAUSES[4]
@@ -231,14 +231,14 @@ def test_a_member_that_comes_and_goes_uses_up_no_asks(held: Waiting) -> None:
     for _ in range(300):
         held.now += 60
         held.past(lambda: min(held.wakes, default=0.0) > held.now)
-        held.tell(NewsArrived((SOUTH,)))
+        held.tell(UpdatesArrived((SOUTH,)))
     assert len(held.asked) <= 300 * 60 / ASK_BACKOFF_S_MAX + len(PAUSES) + RETURNS_MAX
     assert held.tracked.returns == {SOUTH: RETURNS_MAX}
     # Another one is waited for none the less.
     held.past(lambda: held.tracked.standing == "held")
     held.down = frozenset({SOUTH})
     held.now += 2
-    held.tell(NewsArrived((BOARD,)))
+    held.tell(UpdatesArrived((BOARD,)))
     (tracked,) = held.requester.tracked_intents()
     assert tracked.standing == "permitted"
 
@@ -258,7 +258,7 @@ def test_an_intent_that_all_have_voted_on_expires_after_seven_days() -> None:
 def test_news_after_seven_days_opens_nothing(held: Waiting) -> None:
     held.past(lambda: held.tracked.standing == "held")
     held.now = START + ASK_AGE_S_MAX + 1.0
-    held.tell(NewsArrived((SOUTH, BOARD)))
+    held.tell(UpdatesArrived((SOUTH, BOARD)))
     assert (held.tracked.standing, len(held.asked)) == ("expired", 1)
 
 
@@ -303,10 +303,10 @@ def test_an_approval_that_an_unmet_need_named_opens_a_new_t() -> None:
     held, world = awaiting_approval()
     assert [need.code for need in held.tracked.needs] == ["approval"]
     held.now += 3600
-    held.tell(NewsArrived())
+    held.tell(UpdatesArrived())
     assert len(held.asked) == 1
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
-    held.tell(NewsArrived())
+    held.tell(UpdatesArrived())
     assert (held.tracked.standing, len(held.asked)) == ("permitted", 2)
 
 
@@ -319,7 +319,7 @@ def test_what_is_made_together_waits_for_the_approval_of_a_part_of_it() -> None:
     assert (held.standing(), [need.code for need in held.tracked.needs]) == ("deferred", ["approval"])
     held.now += 3600
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
-    held.tell(NewsArrived())
+    held.tell(UpdatesArrived())
     assert held.standing() == "permitted"
     assert held.tracked.permit is not None
     assert [claim.index for claim in held.tracked.permit.body.claims] == [0, 1]
@@ -341,7 +341,7 @@ def test_an_approval_that_comes_while_votes_are_waited_for_counts_after_that() -
     assert held.tracked.standing == "asking"
     held.now += 1
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
-    held.tell(NewsArrived())
+    held.tell(UpdatesArrived())
     held.past(lambda: len(held.asked) == 2)
     assert held.asked == [0.0, VOTES_WAIT_S]
     held.past(lambda: held.tracked.standing != "asking")
@@ -358,9 +358,9 @@ def test_who_declines_to_approve_makes_nobody_ask_and_is_no_evidence() -> None:
     world.tell(said)
     assert world[NORTH].holdings.get(said.id) is not None
     held.now += 3600
-    held.tell(NewsArrived())
+    held.tell(UpdatesArrived())
     assert len(held.asked) == 1
-    held.tell(AskAgain(held.intent.id))
+    held.tell(RevoteRequested(held.intent.id))
     ask = held.tracked.ask
     assert ask is not None
     assert (len(held.asked), said.id in ask.body.relied) == (2, False)
@@ -372,7 +372,7 @@ def test_what_speaks_against_an_intent_decides_it_also_where_others_hear_of_it_l
     held.now += 3600
     failed = world[NORTH].observe(held.intent.id, "failed")
     world.tell(failed, only=(NORTH,))
-    held.tell(NewsArrived())
+    held.tell(UpdatesArrived())
     assert (held.tracked.standing, len(held.asked)) == ("deferred", 2)
     world.tell(failed)
     held.now += ASK_BACKOFF_S_MIN

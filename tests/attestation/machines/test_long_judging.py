@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from comity.attestation.state_machines.requester import (
     IntentFiled,
-    SendAsk,
+    SendVoteRequest,
     TimePassed,
     VoteArrived,
     VoterAbstained,
 )
 from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
-from comity.attestation.state_machines.voter import AskArrived, SendVote
+from comity.attestation.state_machines.voter import SendVote, VoteRequestArrived
 from comity.protocol.limits import START_MARGIN_S
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
 
 OTHERS = (SOUTH, INSTITUTE, BOARD)
 
 
-def vote_of(world: World, member: str, ask: SendAsk) -> VoteArrived:
-    answers = world[member].voter.handle(START, AskArrived(ask.ask, ask.attached))
+def vote_of(world: World, member: str, ask: SendVoteRequest) -> VoteArrived:
+    answers = world[member].voter.handle(START, VoteRequestArrived(ask.ask, ask.attached))
     (vote,) = (each.vote for each in answers if isinstance(each, SendVote))
     return VoteArrived(ask.ask.id, vote)
 
@@ -26,7 +26,7 @@ def vote_of(world: World, member: str, ask: SendAsk) -> VoteArrived:
 def test_answers_that_came_while_this_node_judged_count() -> None:
     world = World()
     requester, intent = world[NORTH].requester, world[NORTH].intent("plain/a")
-    (ask,) = (e for e in requester.handle(START, IntentFiled(intent)) if isinstance(e, SendAsk))
+    (ask,) = (e for e in requester.handle(START, IntentFiled(intent)) if isinstance(e, SendVoteRequest))
     late = START + VOTES_WAIT_S + 3
     for member in (NORTH, *OTHERS):
         requester.handle(late, vote_of(world, member, ask))
@@ -42,7 +42,7 @@ def test_a_member_that_still_receives_lineage_is_asked_again_soon() -> None:
     tracked = requester.tracked(intent.id)
     assert tracked is not None
     for _ in range(3):
-        (ask,) = (each for each in effects if isinstance(each, SendAsk))
+        (ask,) = (each for each in effects if isinstance(each, SendVoteRequest))
         requester.handle(
             now, VoterAbstained(SOUTH, ask.ask.id, "records_missing", (world.genesis.id, intent.id))
         )

@@ -11,12 +11,12 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.evaluation.adverse import ANCESTOR_FAILED
 from comity.attestation.state_machines import invalidation
 from comity.attestation.state_machines.invalidation import (
-    Soundness,
     VersionFindings,
+    VersionValidity,
     take_back,
     version_findings,
 )
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from stories import permit_of, released, roots_of, share
@@ -249,9 +249,9 @@ def test_a_version_with_more_than_policy_allows_by_now_is_not_put_back(
     institute = world[INSTITUTE]
     previous: bytes | None = None
     for generation, purpose in enumerate(purposes, 1):
-        items = (Item(generation=generation, previous=previous),)
+        items = (OutputPartition(generation=generation, previous=previous),)
         columns = COLUMNS if asset == "released" else ()
-        group = ItemClass(asset=f"{INSTITUTE}/{asset}", items=items, columns=columns, reversible=True)
+        group = PartitionGroup(asset=f"{INSTITUTE}/{asset}", items=items, columns=columns, reversible=True)
         intent = institute.intent(groups=(group,), purpose=purpose, run=f"run-{generation}")
         previous = institute.actuate(permit_of(world, intent)).id
     assert previous is not None
@@ -274,9 +274,9 @@ def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
     previous = dict[str, bytes]()
     for generation in (1, 2):
         groups = tuple(
-            ItemClass(
+            PartitionGroup(
                 asset=f"{INSTITUTE}/plain/made",
-                items=(Item(generation=generation, partition=each, previous=previous.get(each)),),
+                items=(OutputPartition(generation=generation, partition=each, previous=previous.get(each)),),
                 reversible=each == "kept",
             )
             for each in partitions
@@ -300,6 +300,6 @@ def test_a_mark_stays_while_the_writer_cannot_see_the_data_behind_a_crossing() -
     world, made = consumer()
     north = world[NORTH]
     about = (north.holdings, north.node, north.holdings.get(made), START)
-    world.tell(*invalidation.mark(*about, [(Soundness.WRONG, bytes(32))]))
+    world.tell(*invalidation.mark(*about, [(VersionValidity.WRONG, bytes(32))]))
     assert invalidation.mark(*about, knows_origins=False) == ()
     assert [each.header.kind for each in invalidation.mark(*about)] == ["revocation"]

@@ -49,7 +49,7 @@ def test_nothing_is_missed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
         return asked, here.considered()
 
     quick = heard()
-    monkeypatch.setattr(machine.News, "concerns", lambda *_: True)
+    monkeypatch.setattr(machine.NewRecordIndex, "concerns", lambda *_: True)
     assert quick == heard()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.attestation.authority.signing import add_signature
-from comity.attestation.state_machines.requester import NewsArrived, SendAsk
+from comity.attestation.state_machines.requester import SendVoteRequest, UpdatesArrived
 from comity.protocol.limits import START_MARGIN_S
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
@@ -37,13 +37,13 @@ def test_an_intent_that_waits_is_asked_again_under_the_next_epoch() -> None:
     north = world[NORTH]
     intent = north.intent("pooled")
     assert world.decide(intent).standing == "deferred"
-    assert north.requester.handle(START + 10, NewsArrived()) == ()
+    assert north.requester.handle(START + 10, UpdatesArrived()) == ()
     epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
     for member in world.members.values():
         member.holdings.adopt(epoch)
     world.tell(policy)
-    effects = north.requester.handle(START + 20, NewsArrived())
-    assert any(isinstance(effect, SendAsk) for effect in effects)
+    effects = north.requester.handle(START + 20, UpdatesArrived())
+    assert any(isinstance(effect, SendVoteRequest) for effect in effects)
     world.carry(north.requester, effects, START + 20, frozenset())
     tracked = north.requester.tracked(intent.id)
     assert tracked is not None
@@ -61,6 +61,6 @@ def test_members_that_learn_of_an_epoch_a_moment_later_are_asked_again_soon() ->
     world.tell(policy)
     north.holdings.adopt(epoch)
     now = START + 20
-    world.carry(north.requester, north.requester.handle(now, NewsArrived()), now, frozenset())
+    world.carry(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
     assert set(tracked.declined.values()) == {"epoch_other"}
     assert tracked.ask_next == now + START_MARGIN_S + 1

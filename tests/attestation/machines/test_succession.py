@@ -13,9 +13,9 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import add_signature
 from comity.attestation.state_machines.ballots import (
-    Ballots,
-    BallotStatements,
-    Choice,
+    BallotChoice,
+    BallotTracker,
+    MemberBallotState,
     may_commit,
     may_prepare,
 )
@@ -50,7 +50,7 @@ def say(world: World, member: str, kind: str, ballot: int, epoch: bytes = X, **h
     return author.write(kind, body, START, **{"subject": (epoch,), **header})
 
 
-def ballots_of(world: World, *records: SignedRecord) -> Ballots:
+def ballots_of(world: World, *records: SignedRecord) -> BallotTracker:
     world.tell(*records, only=(NORTH,))
     return world[NORTH].holdings.ballots
 
@@ -61,17 +61,22 @@ def ballots_of(world: World, *records: SignedRecord) -> Ballots:
 @pytest.mark.parametrize(
     ("said", "choice", "prepared", "allowed"),
     [
-        (BallotStatements(), Choice(0, X), (), True),
-        (BallotStatements(3), Choice(3, X), (), False),
-        (BallotStatements(3), Choice(4, Y), (), True),
-        (BallotStatements(3, Choice(3, X)), Choice(4, X), (), True),
-        (BallotStatements(3, Choice(3, X)), Choice(4, Y), (), False),
-        (BallotStatements(3, Choice(3, X)), Choice(5, Y), (Choice(4, Y),), True),
-        (BallotStatements(3, Choice(3, X)), Choice(5, Y), (Choice(3, Y), Choice(5, Y)), False),
+        (MemberBallotState(), BallotChoice(0, X), (), True),
+        (MemberBallotState(3), BallotChoice(3, X), (), False),
+        (MemberBallotState(3), BallotChoice(4, Y), (), True),
+        (MemberBallotState(3, BallotChoice(3, X)), BallotChoice(4, X), (), True),
+        (MemberBallotState(3, BallotChoice(3, X)), BallotChoice(4, Y), (), False),
+        (MemberBallotState(3, BallotChoice(3, X)), BallotChoice(5, Y), (BallotChoice(4, Y),), True),
+        (
+            MemberBallotState(3, BallotChoice(3, X)),
+            BallotChoice(5, Y),
+            (BallotChoice(3, Y), BallotChoice(5, Y)),
+            False,
+        ),
     ],
 )
 def test_after_a_commit_a_member_prepares_another_epoch_only_if_a_quorum_has_since(
-    said: BallotStatements, choice: Choice, prepared: Iterable[Choice], *, allowed: bool
+    said: MemberBallotState, choice: BallotChoice, prepared: Iterable[BallotChoice], *, allowed: bool
 ) -> None:
     assert may_prepare(said, choice, frozenset(prepared)) == allowed
 
@@ -79,16 +84,16 @@ def test_after_a_commit_a_member_prepares_another_epoch_only_if_a_quorum_has_sin
 @pytest.mark.parametrize(
     ("said", "choice", "allowed"),
     [
-        (BallotStatements(2), Choice(2, X), True),
-        (BallotStatements(3), Choice(2, X), False),
-        (BallotStatements(2, Choice(2, X)), Choice(2, X), False),
-        (BallotStatements(2), Choice(2, Y), False),
+        (MemberBallotState(2), BallotChoice(2, X), True),
+        (MemberBallotState(3), BallotChoice(2, X), False),
+        (MemberBallotState(2, BallotChoice(2, X)), BallotChoice(2, X), False),
+        (MemberBallotState(2), BallotChoice(2, Y), False),
     ],
 )
 def test_a_member_commits_once_in_its_last_ballot(
-    said: BallotStatements, choice: Choice, *, allowed: bool
+    said: MemberBallotState, choice: BallotChoice, *, allowed: bool
 ) -> None:
-    assert may_commit(said, choice, frozenset({Choice(2, X)})) == allowed
+    assert may_commit(said, choice, frozenset({BallotChoice(2, X)})) == allowed
 
 
 # Earlier statements
@@ -100,9 +105,9 @@ def test_the_order_of_arrival_does_not_matter(world: World) -> None:
     world.tell(*records)
     held = [world[NORTH].holdings.peek(record.id) for record in records]
     for order in permutations(held):
-        ballots = Ballots(world[NORTH].holdings.epoch, order)
-        assert ballots.prepared == {Choice(4, X)}
-        assert ballots.stated_by(SOUTH) == BallotStatements(6, Choice(4, X))
+        ballots = BallotTracker(world[NORTH].holdings.epoch, order)
+        assert ballots.prepared == {BallotChoice(4, X)}
+        assert ballots.stated_by(SOUTH) == MemberBallotState(6, BallotChoice(4, X))
 
 
 def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world: World) -> None:
@@ -112,7 +117,7 @@ def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world
         say(world, SOUTH, "prepare", 2, subject=()),
         say(world, SOUTH, "prepare", 3, subject=(Y,)),
     )
-    assert ballots.stated_by(SOUTH) == BallotStatements()
+    assert ballots.stated_by(SOUTH) == MemberBallotState()
 
 
 def test_an_epoch_is_chosen_by_a_quorum_of_one_ballot(world: World) -> None:
@@ -131,7 +136,7 @@ def test_a_member_pauses_until_a_quorum_takes_part_and_if_messages_are_slow(worl
     assert ballots.pauses(NORTH) == 4
     ballots = ballots_of(world, *(say(world, name, "prepare", owned[-1]) for name in (SOUTH, BOARD)))
     assert ballots.pauses(NORTH) == 2
-    assert ballots.opened(owned[1] + 1) == [Choice(owned[1], X)]
+    assert ballots.opened(owned[1] + 1) == [BallotChoice(owned[1], X)]
 
 
 # Drafts
@@ -360,4 +365,4 @@ def test_a_replaced_key_says_nothing_once_an_epoch_lists_the_new_one(world: Worl
         world, NORTH, "prepare", 1, previous=epoch.id, certificate=world[NORTH].certificate.encoded()
     )
     world.tell(stolen, only=[SOUTH])
-    assert holdings.ballots.stated_by(NORTH) == BallotStatements()
+    assert holdings.ballots.stated_by(NORTH) == MemberBallotState()

@@ -34,10 +34,10 @@ from comity.attestation.policy.rules import ACTIONS, compile_rules, schema_text
 from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
-    Mode,
     Need,
     Obligation,
     Outcome,
+    OutcomeKind,
     contains,
     extent_within,
     full_extent,
@@ -78,17 +78,17 @@ def cause(code: str, rule: str = "", **parameters: str | int) -> Cause:
 
 def test_a_bundle_without_rules_permits_nothing() -> None:
     said = outcome("")
-    assert said.mode is Mode.REFUSE
+    assert said.mode is OutcomeKind.REFUSE
     assert cause("no_authority") in said.causes
 
 
 def test_a_permit_alone_executes() -> None:
-    assert outcome(BASE) == Outcome(mode=Mode.EXECUTE, extent=FULL)
+    assert outcome(BASE) == Outcome(mode=OutcomeKind.EXECUTE, extent=FULL)
 
 
 def test_a_permit_that_is_not_satisfied_gives_no_authority() -> None:
     said = outcome('@id("p") permit (principal in AuthorityClass::"finance", action, resource);')
-    assert (said.mode, cause("no_authority") in said.causes) == (Mode.REFUSE, True)
+    assert (said.mode, cause("no_authority") in said.causes) == (OutcomeKind.REFUSE, True)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_a_permit_that_is_not_satisfied_gives_no_authority() -> None:
 def test_a_satisfied_forbid_is_no_permit(forbid: str) -> None:
     """Cedar names no permit beside a satisfied forbid: a restriction alone must not be taken for one."""
     said = outcome(f'@id("f") {forbid} @id("c") permit (principal, action == Action::"include", resource);')
-    assert said.mode is Mode.REFUSE
+    assert said.mode is OutcomeKind.REFUSE
     assert cause("no_authority") in said.causes
 
 
@@ -113,7 +113,7 @@ def test_columns_that_nothing_permits_are_left_out() -> None:
         '@id("m") permit (principal, action == Action::"materialize", resource);'
         '@id("c") permit (principal, action == Action::"include", resource) when { resource.named };'
     )
-    assert said.mode is Mode.RESTRICT
+    assert said.mode is OutcomeKind.RESTRICT
     assert said.extent == columns((1, 1), (4, 4))
     assert said.causes == (cause("no_authority", columns="inst,age,note"),)
 
@@ -121,7 +121,7 @@ def test_columns_that_nothing_permits_are_left_out() -> None:
 def test_an_output_without_columns_asks_for_no_permit_of_columns() -> None:
     rules = '@id("m") permit (principal, action == Action::"materialize", resource);'
     said = outcome(rules, replace(REQUEST, columns=()))
-    assert said == Outcome(mode=Mode.EXECUTE, extent=full_extent(3, 0))
+    assert said == Outcome(mode=OutcomeKind.EXECUTE, extent=full_extent(3, 0))
 
 
 # Each mode
@@ -129,7 +129,7 @@ def test_an_output_without_columns_asks_for_no_permit_of_columns() -> None:
 
 def test_refuse() -> None:
     said = outcome(BASE + '@id("f") @mode("refuse") @reason("wrong") forbid (principal, action, resource);')
-    assert said.mode is Mode.REFUSE
+    assert said.mode is OutcomeKind.REFUSE
     assert said.causes == (cause("wrong", "f", columns="inst,time,age,note,status"),)
 
 
@@ -140,14 +140,14 @@ def test_defer_names_what_is_needed() -> None:
         'unless { context.approvals.contains("health/dpo") };'
     )
     said = outcome(BASE + rule)
-    assert said.mode is Mode.DEFER
+    assert said.mode is OutcomeKind.DEFER
     # In the order of their canonical bytes.
     assert said.needs == (
         Need(code="tier", parameters={"at_least": 2}),
         Need(code="approval", parameters={"class": "health/dpo"}),
     )
     assert said.causes == (cause("dpo_missing", "f"),)
-    assert outcome(BASE + rule, with_context(approvals=("health/dpo",))).mode is Mode.EXECUTE
+    assert outcome(BASE + rule, with_context(approvals=("health/dpo",))).mode is OutcomeKind.EXECUTE
 
 
 LEAVE_OUT = (
@@ -158,7 +158,7 @@ LEAVE_OUT = (
 
 def test_a_restriction_of_columns_leaves_them_out_and_names_them() -> None:
     said = outcome(BASE + LEAVE_OUT.format("restrict", ""))
-    assert said.mode is Mode.RESTRICT
+    assert said.mode is OutcomeKind.RESTRICT
     assert said.extent == columns((1, 1), (3, 4))
     assert said.causes == (cause("quasi", "f", columns="inst,age"),)
 
@@ -166,7 +166,7 @@ def test_a_restriction_of_columns_leaves_them_out_and_names_them() -> None:
 @pytest.mark.parametrize(("mode", "more"), [("refuse", ""), ("defer", '@needs("approval(class=x)")')])
 def test_what_is_wrong_with_one_column_bites_the_whole_class(mode: str, more: str) -> None:
     said = outcome(BASE + LEAVE_OUT.format(mode, more))
-    assert (said.mode, said.extent) == (Mode(mode), FULL)
+    assert (said.mode, said.extent) == (OutcomeKind(mode), FULL)
     assert said.causes == (cause("quasi", "f", columns="inst,age"),)
 
 
@@ -175,13 +175,13 @@ def test_columns_that_are_all_left_out_refuse() -> None:
         BASE
         + '@id("f") @mode("restrict") @reason("r") forbid (principal, action == Action::"include", resource);'
     )
-    assert said.mode is Mode.REFUSE
+    assert said.mode is OutcomeKind.REFUSE
     assert cause("extent_empty") in said.causes
 
 
 def test_a_rule_about_columns_is_silent_where_there_are_none() -> None:
     request = replace(REQUEST, columns=())
-    assert outcome(BASE + LEAVE_OUT.format("refuse", ""), request).mode is Mode.EXECUTE
+    assert outcome(BASE + LEAVE_OUT.format("refuse", ""), request).mode is OutcomeKind.EXECUTE
 
 
 OBLIGE = (
@@ -192,7 +192,7 @@ OBLIGE = (
 
 def test_a_restriction_of_the_class_obliges() -> None:
     said = outcome(BASE + OBLIGE.format("min_group_rows(rows=5)"))
-    assert (said.mode, said.extent) == (Mode.RESTRICT, FULL)
+    assert (said.mode, said.extent) == (OutcomeKind.RESTRICT, FULL)
     assert said.obligations == (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
     assert said.causes == (cause("small_groups", "f"),)
 
@@ -208,7 +208,7 @@ def test_a_column_that_the_rule_names_stays() -> None:
 
 def test_rows_that_no_column_partitions_are_refused() -> None:
     said = outcome(BASE + OBLIGE.format("min_group_rows(rows=5)"), replace(REQUEST, rows_by=""))
-    assert (said.mode, said.obligations) == (Mode.REFUSE, ())
+    assert (said.mode, said.obligations) == (OutcomeKind.REFUSE, ())
     assert said.causes == (cause("small_groups", "f"), cause("rows_by_missing", "f"))
 
 
@@ -240,9 +240,9 @@ def test_a_name_too_long_for_a_cause_is_counted() -> None:
 
 def test_too_many_kinds_of_column_are_refused_unseen() -> None:
     kinds = tuple(ColumnFacts(f"c{n}", f"k{n}") for n in range(COLUMN_GROUPS_MAX + 1))
-    assert outcome(BASE, replace(REQUEST, columns=kinds[:-1])).mode is Mode.EXECUTE
+    assert outcome(BASE, replace(REQUEST, columns=kinds[:-1])).mode is OutcomeKind.EXECUTE
     said = outcome(BASE, replace(REQUEST, columns=kinds))
-    assert said.mode is Mode.REFUSE
+    assert said.mode is OutcomeKind.REFUSE
     assert said.causes == (cause("column_groups_many", groups=33, groups_max=32),)
 
 
@@ -278,7 +278,7 @@ def test_rules_see_the_facts(condition: str, *, holds: bool) -> None:
         '@id("f") @mode("refuse") @reason("r") forbid (principal, action == Action::"materialize", resource)'
     )
     said = outcome(f"{BASE}{rule} when {{ {condition} }};")
-    assert said.mode is (Mode.REFUSE if holds else Mode.EXECUTE)
+    assert said.mode is (OutcomeKind.REFUSE if holds else OutcomeKind.EXECUTE)
 
 
 @pytest.mark.parametrize("depth", [0, 1, 3])
@@ -287,7 +287,7 @@ def test_rules_see_how_far_authority_was_delegated(depth: int) -> None:
         REQUEST, delegators=tuple(f"spiffe://clinic.example/operator/{n}" for n in range(depth))
     )
     rule = '@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource) when { principal.depth > 1 };'
-    assert outcome(BASE + rule, request).mode is (Mode.REFUSE if depth > 1 else Mode.EXECUTE)
+    assert outcome(BASE + rule, request).mode is (OutcomeKind.REFUSE if depth > 1 else OutcomeKind.EXECUTE)
 
 
 @pytest.mark.parametrize(
@@ -310,8 +310,8 @@ def test_classes_stand_for_those_above_them(facts: dict[str, Any], condition: st
     rule = (
         f'@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource) when {{ {condition} }};'
     )
-    assert outcome(BASE + rule, with_context(**facts)).mode is Mode.REFUSE
-    assert outcome(BASE + rule.replace("when", "unless"), with_context(**facts)).mode is Mode.EXECUTE
+    assert outcome(BASE + rule, with_context(**facts)).mode is OutcomeKind.REFUSE
+    assert outcome(BASE + rule.replace("when", "unless"), with_context(**facts)).mode is OutcomeKind.EXECUTE
 
 
 @pytest.mark.parametrize(
@@ -527,4 +527,4 @@ def test_any_request_is_any() -> None:
     """The arbitrary requests reach every mode, so that the laws above are about something."""
     source = random.Random(1)
     modes = {outcome(permitted(source.sample(FORBIDS, 2)), any_request(source)).mode for _ in range(40)}
-    assert modes == set(Mode)
+    assert modes == set(OutcomeKind)

@@ -16,7 +16,7 @@ import pytest
 from comity.attestation.policy.engine import PolicyFault, engine_problem, evaluate
 from comity.attestation.policy.nesting_guard import EngineError, on_deep_stack
 from comity.attestation.policy.rules import compile_rules, schema_text
-from comity.protocol.bodies.outcome import Mode, Outcome
+from comity.protocol.bodies.outcome import Outcome, OutcomeKind
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.serialization.encoding import encode
 from policy_worlds import BASE, REQUEST, outcome, with_context
@@ -94,8 +94,8 @@ def test_beside_a_forbid_the_engine_keeps_silent_on_permits() -> None:
     assert plainly(forbid + permit, {}).diagnostics.reasons == ["policy0"]
 
     rule = '@id("f") @mode("defer") @reason("r") @needs("x") forbid (principal, action, resource);'
-    assert outcome(rule).mode is Mode.REFUSE
-    assert outcome(BASE + rule).mode is Mode.DEFER
+    assert outcome(rule).mode is OutcomeKind.REFUSE
+    assert outcome(BASE + rule).mode is OutcomeKind.DEFER
 
 
 def test_names_of_rules_by_their_place_change_with_it() -> None:
@@ -157,9 +157,9 @@ def test_facts_are_never_read_as_syntax(text: str) -> None:
     )
     same = "resource.name == context.purpose && resource.realm == context.purpose"
     forbid = FORBID.replace("action,", 'action == Action::"materialize",')
-    assert outcome(f"{BASE}{forbid} when {{ {same} }};", request).mode is Mode.REFUSE
+    assert outcome(f"{BASE}{forbid} when {{ {same} }};", request).mode is OutcomeKind.REFUSE
     other = f'{same} && principal in AuthorityClass::"health"'
-    assert outcome(f"{BASE}{forbid} when {{ {other} }};", request).mode is Mode.EXECUTE
+    assert outcome(f"{BASE}{forbid} when {{ {other} }};", request).mode is OutcomeKind.EXECUTE
 
 
 def test_the_vocabulary_is_the_engines_and_no_bundles() -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from comity.attestation.policy.engine import ColumnFacts, PolicyFault, PolicyRequest, evaluate
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import Action, compile_rules, examine
-from comity.attestation.policy.satisfiability import Premises, constant, possible
+from comity.attestation.policy.satisfiability import RequestAssumptions, constant, possible
 from comity.attestation.policy.text_positions import ExpressionTokens, parts
 from comity.attestation.policy.vocabulary import glob, meets
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
@@ -178,7 +178,7 @@ def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.Dat
         if not isinstance(said, PolicyFault) and (action != "include" or request.columns):
             satisfied.add("x" in {cause.rule for cause in said.causes})
     for names in (PolicyNames(), NAMES):
-        premises = Premises(action, names)
+        premises = RequestAssumptions(action, names)
         assert possible(premises, written.policy) or True not in satisfied
         value = constant(premises, body)
         if value is not None:

@@ -10,7 +10,7 @@ import pytest
 from comity.attestation.policy.annotations import TERMS_MAX, parse_terms
 from comity.attestation.policy.cedar_errors import ATTRIBUTES, ENTITY_TYPES
 from comity.attestation.policy.rules import REPORTED_MAX, compile_rules, schema_text
-from comity.protocol.bodies.outcome import Mode, Need, Obligation
+from comity.protocol.bodies.outcome import Need, Obligation, OutcomeKind
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN
 from policy_worlds import BASE
@@ -33,7 +33,7 @@ def test_rules_compile() -> None:
     assert compiled.digest == hashlib.sha256(RULES.encode()).digest()
     assert [rule.id for rule in compiled.rules] == ["base", "dpo", "small", "quasi"]
     assert (base.effect, base.actions, base.unconditional) == ("permit", ("materialize", "include"), True)
-    assert (dpo.effects.mode, dpo.effects.reason) == (Mode.DEFER, "dpo_missing")
+    assert (dpo.effects.mode, dpo.effects.reason) == (OutcomeKind.DEFER, "dpo_missing")
     assert dpo.effects.needs == (Need(code="approval", parameters={"class": "health/dpo"}),)
     assert dpo.facts == {"approvals"}
     assert dpo.actions == ("materialize",)

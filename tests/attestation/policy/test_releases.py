@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.attestation.policy.releases import Releasable, releasable
+from comity.attestation.policy.releases import ReleaseTerms, releasable
 from comity.protocol.bodies.governance import Release
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from world import INSTITUTE, NORTH, SOUTH, policy_body
@@ -26,15 +26,15 @@ def test_every_policy_with_releases_has_to_release_every_class() -> None:
     )
     pooled = msgspec.structs.replace(nothing, releases=(Release("pooled", (SOUTH,), ("board",)),))
     for policies, classes, member, wanted in (
-        ((nothing,), ("health",), SOUTH, Releasable()),
-        ((nothing,), (), SOUTH, Releasable()),
-        ((nothing, health), ("health",), SOUTH, Releasable()),
-        ((health,), ("health/lab/blood",), INSTITUTE, Releasable(approvals=("officer",))),
-        ((health,), ("health/lab",), SOUTH, Releasable()),
-        ((health,), ("health",), NORTH, Releasable(withheld=("health",))),
-        ((health,), ("healthy", "pooled"), SOUTH, Releasable(("healthy",), ("steward",))),
-        ((health,), (), SOUTH, Releasable(withheld=("",))),
-        ((health, pooled), ("pooled",), SOUTH, Releasable(approvals=("board", "steward"))),
-        ((health, pooled), ("pooled",), INSTITUTE, Releasable(("pooled",), ("steward",))),
+        ((nothing,), ("health",), SOUTH, ReleaseTerms()),
+        ((nothing,), (), SOUTH, ReleaseTerms()),
+        ((nothing, health), ("health",), SOUTH, ReleaseTerms()),
+        ((health,), ("health/lab/blood",), INSTITUTE, ReleaseTerms(approvals=("officer",))),
+        ((health,), ("health/lab",), SOUTH, ReleaseTerms()),
+        ((health,), ("health",), NORTH, ReleaseTerms(withheld=("health",))),
+        ((health,), ("healthy", "pooled"), SOUTH, ReleaseTerms(("healthy",), ("steward",))),
+        ((health,), (), SOUTH, ReleaseTerms(withheld=("",))),
+        ((health, pooled), ("pooled",), SOUTH, ReleaseTerms(approvals=("board", "steward"))),
+        ((health, pooled), ("pooled",), INSTITUTE, ReleaseTerms(("pooled",), ("steward",))),
     ):
         assert releasable(policies, state(*classes), member) == wanted, (classes, member)

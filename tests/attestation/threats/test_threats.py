@@ -8,19 +8,19 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.evaluation.lineage import state_after
 from comity.attestation.evaluation.tally import (
-    PermittedByQuorum,
-    RefusedByQuorum,
-    Undecided,
+    PermitTally,
+    RefusalTally,
+    UndecidedTally,
     permit_problem,
     tally,
 )
 from comity.attestation.state_machines.supporting_records import certificate_of
-from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote
-from comity.protocol.bodies.execution import Ask, Item, ItemClass, Permit, ScopeEpoch
-from comity.protocol.bodies.outcome import Mode, full_extent, supports
+from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup, Permit, ScopeEpoch, VoteRequest
+from comity.protocol.bodies.outcome import OutcomeKind, full_extent, supports
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -46,7 +46,7 @@ def votes_of(world: World, ask: SignedRecord, intent: SignedRecord, now: int = S
     found: dict[str, Any] = {}
     holdings = world[intent.header.member].holdings
     for name, member in world.members.items():
-        for effect in member.voter.handle(now, AskArrived(ask, (intent,))):
+        for effect in member.voter.handle(now, VoteRequestArrived(ask, (intent,))):
             if isinstance(effect, SendVote):
                 holdings.admit([effect.vote])
                 found[name] = holdings.get(effect.vote.id)
@@ -112,14 +112,14 @@ def test_requester_that_holds_all_votes_and_tries_every_subset(world: World, nor
         for subset in combinations(held.values(), size):
             result = tally(subset, ask, verified, epoch)
             seen.add(type(result))
-            if isinstance(result, PermittedByQuorum):
+            if isinstance(result, PermitTally):
                 assert size >= epoch.quorum
                 for claim in result.claims:
                     assert verified.body.classes[claim.index].asset.endswith("plain/a")
                     assert all(
                         supports(v.body.judgements[claim.index].outcome, claim.outcome()) for v in subset
                     )
-    assert seen == {PermittedByQuorum, Undecided}
+    assert seen == {PermitTally, UndecidedTally}
 
 
 @pytest.mark.slow
@@ -129,7 +129,7 @@ def test_mixed_asks(world: World, north: Organization) -> None:
     first = world.decide(intent)
     permit: Permit = first.permit.body
     north.holdings.admit([intent])
-    body = Ask(
+    body = VoteRequest(
         salt=NO_SALT,
         intent=intent.id,
         t=START + 1,
@@ -171,7 +171,7 @@ def test_vote_spliced_from_another_intent(world: World, north: Organization) -> 
     two = world.decide(north.intent("plain/a", run="two"))
     votes = [*list(one.votes.values())[:2], *two.votes.values()][:4]
     counted = tally(votes, one.ask, one.intent, north.holdings.epoch)
-    assert isinstance(counted, Undecided)
+    assert isinstance(counted, UndecidedTally)
     assert {v.member for v in counted.votes} == {v.member for v in votes[:2]}
 
 
@@ -179,14 +179,14 @@ def test_two_votes_for_one_intent_and_t(world: World) -> None:
     """A voter never votes twice for one (intent, t): not for another ask, and the same ask gets the same bytes."""
     north, south = world[NORTH], world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
-    asked = AskArrived(tracked.ask.record, tracked.attached)
+    asked = VoteRequestArrived(tracked.ask.record, tracked.attached)
     (first,) = [e for e in south.voter.handle(START, asked) if isinstance(e, SendVote)]
     (again,) = [e for e in south.voter.handle(START + 1, asked) if isinstance(e, SendVote)]
     assert first.vote.encoded() == again.vote.encoded()
     body = msgspec.structs.replace(tracked.ask.body, relied=(), salt=NO_SALT)
     second = north.node.write("ask", body, START, subject=(tracked.intent.id,))
-    answers = south.voter.handle(START, AskArrived(second, tracked.attached))
-    assert [e.code for e in answers if isinstance(e, Decline)] == ["asked_twice"]
+    answers = south.voter.handle(START, VoteRequestArrived(second, tracked.attached))
+    assert [e.code for e in answers if isinstance(e, SendDecline)] == ["asked_twice"]
 
 
 def test_voter_that_votes_twice_counts_once(world: World, north: Organization) -> None:
@@ -200,7 +200,7 @@ def test_voter_that_votes_twice_counts_once(world: World, north: Organization) -
     )
     north.holdings.admit([twin])
     both: list[Any] = [vote, north.holdings.get(twin.id), tracked.votes[NORTH]]
-    assert isinstance(tally(both, tracked.ask, tracked.intent, north.holdings.epoch), Undecided)
+    assert isinstance(tally(both, tracked.ask, tracked.intent, north.holdings.epoch), UndecidedTally)
 
 
 def test_adverse_record_known_to_one_voter_only(world: World, north: Organization) -> None:
@@ -213,7 +213,7 @@ def test_adverse_record_known_to_one_voter_only(world: World, north: Organizatio
     tracked = world.decide(north.intent("plain/a", who="automation/old"))
     board = tracked.votes[BOARD].body
     assert board.adverse == (revocation.id,)
-    assert board.judgements[0].outcome.mode is Mode.REFUSE
+    assert board.judgements[0].outcome.mode is OutcomeKind.REFUSE
     assert tracked.standing == "permitted"
     assert tracked.votes[BOARD].id not in tracked.permit.body.votes
     world.tell(revocation, only=[SOUTH])
@@ -276,7 +276,9 @@ def test_duplicate_key_counted_twice(world: World) -> None:
     world.tell(shared)
     tracked = world.decide(north.intent("plain/a"), down=[INSTITUTE])
     vote = tracked.votes[BOARD]
-    twin_author = Author(SOUTH, key(f"{BOARD}/node/n1"), sha256(b"x"), shared.id, board.node.coalition)
+    twin_author = SigningIdentity(
+        SOUTH, key(f"{BOARD}/node/n1"), sha256(b"x"), shared.id, board.node.coalition
+    )
     twin = twin_author.write(
         "vote", msgspec.structs.replace(vote.body, salt=NO_SALT), START, subject=(tracked.intent.id,)
     )
@@ -284,7 +286,7 @@ def test_duplicate_key_counted_twice(world: World) -> None:
     assert north.holdings.get(twin.id) is not None
     three: list[Any] = [tracked.votes[NORTH], vote, north.holdings.get(twin.id)]
     result = tally(three, tracked.ask, tracked.intent, north.holdings.epoch)
-    assert isinstance(result, Undecided)
+    assert isinstance(result, UndecidedTally)
     assert forged_permit_problem(world, tracked, votes=tuple(sorted(v.id for v in three))) == "vote_twice"
 
 
@@ -478,13 +480,13 @@ def test_ask_with_a_time_of_its_own_choosing(world: World) -> None:
     """A voter votes only on a t around its own clock, and not before its start plus the margin."""
     north, south = world[NORTH], world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
-    asked = AskArrived(tracked.ask.record, tracked.attached)
+    asked = VoteRequestArrived(tracked.ask.record, tracked.attached)
     for now, code in ((START + 31, "clock"), (START - 6, "clock")):
         fresh = World()[SOUTH].voter
-        assert [e.code for e in fresh.handle(now, asked) if isinstance(e, Decline)] == [code]
+        assert [e.code for e in fresh.handle(now, asked) if isinstance(e, SendDecline)] == [code]
     south.reset(started=START - 5)
     south.holdings.admit(world.common)
-    assert [e.code for e in south.voter.handle(START, asked) if isinstance(e, Decline)] == ["starting"]
+    assert [e.code for e in south.voter.handle(START, asked) if isinstance(e, SendDecline)] == ["starting"]
 
 
 def test_column_named_beyond_the_extent(world: World, north: Organization) -> None:
@@ -516,7 +518,7 @@ def test_restriction_is_what_the_policy_says(world: World, north: Organization) 
     claim = tracked.permit.body.claims[0]
     kept = {columns[i] for first, last in claim.extent.columns for i in range(first, last + 1)}
     assert kept == set(NEEDED)
-    assert claim.mode is Mode.RESTRICT
+    assert claim.mode is OutcomeKind.RESTRICT
     assert {(o.code, tuple(sorted(o.parameters.items()))) for o in claim.obligations} == {
         ("min_group_rows", (("column", "inst"), ("rows", 5)))
     }
@@ -527,11 +529,11 @@ def test_items_of_a_class_with_different_facts(world: World, institute: Organiza
     north = released(world, NORTH)
     world.tell(*lineage_of(world, north), only=[INSTITUTE])
     plain = institute.actuate(permit_of(world, institute.intent("plain/own")))
-    group = ItemClass(
+    group = PartitionGroup(
         asset=f"{INSTITUTE}/plain/mixed",
         items=(
-            Item(generation=1, partition="a", inputs=(plain.id,)),
-            Item(generation=1, partition="b", inputs=(north.id,)),
+            OutputPartition(generation=1, partition="a", inputs=(plain.id,)),
+            OutputPartition(generation=1, partition="b", inputs=(north.id,)),
         ),
     )
     tracked = world.decide(institute.intent(groups=(group,)))
@@ -543,8 +545,8 @@ def test_refusal_needs_a_quorum_of_refusals(world: World) -> None:
     assert tracked.standing == "refused"
     votes = list(tracked.votes.values())
     epoch = world[NORTH].holdings.epoch
-    assert isinstance(tally(votes[:3], tracked.ask, tracked.intent, epoch), RefusedByQuorum)
-    assert isinstance(tally(votes[:2], tracked.ask, tracked.intent, epoch), Undecided)
+    assert isinstance(tally(votes[:3], tracked.ask, tracked.intent, epoch), RefusalTally)
+    assert isinstance(tally(votes[:2], tracked.ask, tracked.intent, epoch), UndecidedTally)
 
 
 def test_one_liar_can_neither_block_nor_admit(world: World) -> None:

@@ -11,11 +11,11 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.peers import peers_from
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.execution import Observation
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -111,7 +111,7 @@ def test_two_promoted_actuations_of_one_slot(world: World) -> None:
     assert one.id != two.id
     share(world, INSTITUTE, NORTH)
     tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
-    assert tracked.votes[NORTH].body.judgements[0].outcome.mode is Mode.REFUSE
+    assert tracked.votes[NORTH].body.judgements[0].outcome.mode is OutcomeKind.REFUSE
     assert two.id in tracked.votes[NORTH].body.adverse
     both = world.decide(institute.intent("plain/y", inputs=(one.id, two.id)))
     assert both.standing == "refused"
@@ -123,7 +123,7 @@ def test_misbehaviour_record_that_proves_nothing_blocks_nobody(world: World) -> 
     institute = world[INSTITUTE]
     own = made(world)
     for number, rule in enumerate(("two_votes", "two_asks", "two_actuations", "two_of_something")):
-        body = Misbehaviour(salt=NO_SALT, rule=rule, records=(b"one", b"two"))
+        body = MisbehaviorProof(salt=NO_SALT, rule=rule, records=(b"one", b"two"))
         invented = world[BOARD].node.write("misbehaviour", body, START, subject=(own.id,))
         for member in world.members.values():
             member.holdings.admit([invented])
@@ -212,7 +212,7 @@ def test_revoked_grandparent_credential_is_said_to_be_revoked(world: World) -> N
 def test_member_that_revokes_anothers_certificate_cuts_nobody_off(world: World) -> None:
     north = world[NORTH]
     core = CoalitionCore(
-        Identity(NORTH, f"spiffe://{NORTH}/node/n1", north.node),
+        NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", north.node),
         MemoryStore(),
         ManualClock(START),
         ENGINES,

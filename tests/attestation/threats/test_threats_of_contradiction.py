@@ -12,19 +12,19 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.evaluation.tally import (
-    PermittedByQuorum,
-    Undecided,
+    PermitTally,
+    UndecidedTally,
     could_be_more,
     doubtful_voters,
     permit_problem,
     tally,
 )
-from comity.attestation.state_machines.requester import IntentFiled, SendAsk, TimePassed, VoteArrived
+from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest, TimePassed, VoteArrived
 from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
-from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote
+from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
 from comity.protocol.bodies.contradictions import proof_of
-from comity.protocol.bodies.execution import Ask, ScopeEpoch
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from next_epochs import successor
@@ -68,7 +68,7 @@ def world() -> World:
 
 def vote_on(voter: Any, ask: SignedRecord, tracked: Any, reader: Any, now: int = START) -> Any:
     """A member's vote on an ask, verified by the reader."""
-    effects = voter.voter.handle(now, AskArrived(ask, tracked.attached))
+    effects = voter.voter.handle(now, VoteRequestArrived(ask, tracked.attached))
     (vote,) = [effect.vote for effect in effects if isinstance(effect, SendVote)]
     reader.holdings.admit([vote])
     return reader.holdings.get(vote.id)
@@ -85,9 +85,9 @@ def test_proof_of_two_actuations_reaches_who_holds_one_only(world: World) -> Non
     world.tell(shown, only=[NORTH])
     tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
     vote = tracked.votes[NORTH].body
-    assert vote.judgements[0].outcome.mode is Mode.REFUSE
+    assert vote.judgements[0].outcome.mode is OutcomeKind.REFUSE
     assert shown.id in vote.adverse
-    assert tracked.votes[SOUTH].body.judgements[0].outcome.mode is Mode.EXECUTE
+    assert tracked.votes[SOUTH].body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
     world.tell(shown)
     refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
     assert refused.standing == "refused"
@@ -135,13 +135,13 @@ def test_two_asks_for_one_round(world: World) -> None:
         south.voter = type(south.voter)(south.node, south.holdings, START - 3600)
         vote = vote_on(south, ask, first, south)
         (judgement,) = vote.body.judgements
-        assert judgement.outcome.mode is Mode.REFUSE
+        assert judgement.outcome.mode is OutcomeKind.REFUSE
         assert "asked_twice" in {c.code for c in judgement.outcome.causes}
         assert vote.body.adverse == (shown.id,)
     later = msgspec.structs.replace(first.ask.body, salt=NO_SALT, t=START + 1)
     honest = institute.node.write("ask", later, START + 1, subject=(first.intent.id,))
     vote = vote_on(south, honest, first, south, START + 1)
-    assert vote.body.judgements[0].outcome.mode is Mode.EXECUTE
+    assert vote.body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
 
 
 def test_asking_for_anothers_intent_takes_no_round_away(world: World) -> None:
@@ -150,7 +150,7 @@ def test_asking_for_anothers_intent_takes_no_round_away(world: World) -> None:
     intent = north.intent("plain/a")
     for member in world.members.values():
         member.holdings.admit([intent])
-    body = Ask(
+    body = VoteRequest(
         salt=NO_SALT,
         intent=intent.id,
         t=START,
@@ -159,8 +159,8 @@ def test_asking_for_anothers_intent_takes_no_round_away(world: World) -> None:
     )
     ask = south.node.write("ask", body, START, subject=(intent.id,))
     for member in world.members.values():
-        answers = member.voter.handle(START, AskArrived(ask, (intent,)))
-        assert [e.code for e in answers if isinstance(e, Decline)] == ["ask_foreign"]
+        answers = member.voter.handle(START, VoteRequestArrived(ask, (intent,)))
+        assert [e.code for e in answers if isinstance(e, SendDecline)] == ["ask_foreign"]
     assert world.decide(intent).standing == "permitted"
 
 
@@ -224,10 +224,10 @@ def test_tally_without_those_who_voted_twice(world: World, liars: tuple[str, ...
     epoch = holdings.epoch
     found = tally(votes, tracked.ask, tracked.intent, epoch, frozenset(liars))
     if len(liars) < 2:
-        assert isinstance(found, PermittedByQuorum)
+        assert isinstance(found, PermitTally)
         assert len({vote.member for vote in found.votes} - set(liars)) == epoch.quorum == len(found.votes)
     else:
-        assert isinstance(found, Undecided)
+        assert isinstance(found, UndecidedTally)
         assert {cause.parameters["member"] for cause in found.causes} == set(liars)
 
 
@@ -239,13 +239,13 @@ def test_nobody_waits_for_a_vote_that_makes_up_no_quorum(world: World) -> None:
     late = sorted({NORTH, BOARD, INSTITUTE} - {vote.member for vote in votes})
     votes += [vote_on(world[name], tracked.ask.record, tracked, north) for name in late]
     (judgement,) = votes[0].body.judgements
-    outcome = msgspec.structs.replace(judgement.outcome, mode=Mode.RESTRICT)
+    outcome = msgspec.structs.replace(judgement.outcome, mode=OutcomeKind.RESTRICT)
     narrow = msgspec.structs.replace(judgement, outcome=outcome)
     votes[0] = replace(votes[0], body=msgspec.structs.replace(votes[0].body, judgements=(narrow,)))
     epoch, silent = north.holdings.epoch, frozenset({SOUTH})
     for doubted in (frozenset[str](), silent):
         found = tally(votes, tracked.ask, tracked.intent, epoch, doubted)
-        assert isinstance(found, PermittedByQuorum)
+        assert isinstance(found, PermitTally)
         more = could_be_more(found, votes, tracked.ask, tracked.intent, epoch, silent, doubted)
         assert more is not bool(doubted)
 
@@ -278,16 +278,18 @@ def test_an_epoch_that_all_sign_counts_its_votes_again(world: World) -> None:
 def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(world: World, others) -> None:
     institute = world[INSTITUTE]
     intent, requester = institute.intent("plain/x"), institute.requester
-    (sent,) = (each for each in requester.handle(START, IntentFiled(intent, ())) if isinstance(each, SendAsk))
+    (sent,) = (
+        each for each in requester.handle(START, IntentFiled(intent, ())) if isinstance(each, SendVoteRequest)
+    )
     for name in (BOARD, *others):
-        answers = world[name].voter.handle(START, AskArrived(sent.ask, sent.attached))
+        answers = world[name].voter.handle(START, VoteRequestArrived(sent.ask, sent.attached))
         (vote,) = (each.vote for each in answers if isinstance(each, SendVote))
         if name == BOARD:
             false = msgspec.structs.replace(decode_body(vote), salt=NO_SALT, working=bytes(32))
             vote = world[BOARD].node.write("vote", false, START, subject=vote.header.subject)
         requester.handle(START, VoteArrived(sent.ask.id, vote))
     effects = (each for n in (1, 2, 3) for each in requester.handle(START + n * VOTES_WAIT_S, TimePassed()))
-    again = [(each.ask, each.members) for each in effects if isinstance(each, SendAsk)]
+    again = [(each.ask, each.members) for each in effects if isinstance(each, SendVoteRequest)]
     assert again == [(sent.ask, (SOUTH,))] * (0 if SOUTH in others else 2)
     votes = requester.tracked(intent.id).permit.body.votes
     assert (BOARD in {institute.holdings.get(each).member for each in votes}) == (len(others) == 2)

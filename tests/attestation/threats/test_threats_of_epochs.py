@@ -10,11 +10,11 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.evaluation.lineage import Certificates, read_input
+from comity.attestation.evaluation.lineage import PermitCheckCache, read_input
 from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
-from comity.attestation.state_machines.requester import IntentFiled, SendAsk
-from comity.attestation.state_machines.voter import AskArrived, Decline
-from comity.protocol.bodies.execution import Item, ItemClass, ScopeEpoch
+from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
+from comity.attestation.state_machines.voter import SendDecline, VoteRequestArrived
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup, ScopeEpoch
 from comity.protocol.bodies.governance import Member
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import VerificationError
@@ -102,10 +102,10 @@ def test_what_newcomers_say_before_they_are_members_is_not_lost(world: World) ->
     assert "lab.example" not in world[NORTH].holdings.epoch.members
 
 
-def asked(world: World, now: int) -> SendAsk:
+def asked(world: World, now: int) -> SendVoteRequest:
     north = world[NORTH]
     effects = north.requester.handle(now, IntentFiled(north.intent("plain/a", at=now)))
-    (sent,) = [effect for effect in effects if isinstance(effect, SendAsk)]
+    (sent,) = [effect for effect in effects if isinstance(effect, SendVoteRequest)]
     return sent
 
 
@@ -115,16 +115,16 @@ def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: World) -> None:
     sent = asked(world, START)
     adopted(world, coming, START)
     south = world[SOUTH]
-    answers = south.voter.handle(START, AskArrived(sent.ask, sent.attached))
-    assert [(a.code) for a in answers if isinstance(a, Decline)] == ["epoch_other"]
+    answers = south.voter.handle(START, VoteRequestArrived(sent.ask, sent.attached))
+    assert [(a.code) for a in answers if isinstance(a, SendDecline)] == ["epoch_other"]
     bent = world[NORTH].node.write(
         "ask",
         _under(sent.ask, world, coming.id),
         START,
         subject=sent.ask.header.subject,
     )
-    answers = south.voter.handle(START, AskArrived(bent, sent.attached))
-    (declined,) = [a for a in answers if isinstance(a, Decline)]
+    answers = south.voter.handle(START, VoteRequestArrived(bent, sent.attached))
+    (declined,) = [a for a in answers if isinstance(a, SendDecline)]
     assert (declined.code, declined.detail) == ("epoch_other", "epoch 1 starts after the request time")
 
 
@@ -185,9 +185,9 @@ def made_again(
     world: World, made: SignedRecord, now: int, *inputs: SignedRecord, standing: str = "permitted"
 ) -> SignedRecord:
     """The next generation of a version, under the newest epoch; the version itself if it is refused."""
-    group = ItemClass(
+    group = PartitionGroup(
         asset=decode_body(made).asset,
-        items=(Item(generation=2, previous=made.id),),
+        items=(OutputPartition(generation=2, previous=made.id),),
         inputs=tuple(record.id for record in inputs),
         reversible=True,
     )
@@ -246,7 +246,7 @@ def test_who_judges_again_later_knows_no_more_than_the_voter(world: World) -> No
         governance = holdings.governance_at(epoch)
         assert governance is not None
         assert len(governance.epochs) == number + 1
-        found = read_input(made.id, Certificates(relied), governance.epochs, governance.edition)
+        found = read_input(made.id, PermitCheckCache(relied), governance.epochs, governance.edition)
         assert getattr(getattr(found, "cause", None), "code", None) == code
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from comity.attestation.authority.verification import verify
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX, Launches
+from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX, TicketRunIndex
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from stories import roots_of
@@ -117,14 +117,14 @@ def test_whatever_came_first_every_later_run_is_known_to_be_another(
     """Also after a restart, from no more than what was told to be kept."""
     intents, directory = three_runs
     kept: dict[bytes, SignedRecord] = {}
-    launches = Launches()
+    launches = TicketRunIndex()
     for number in order:
         verified = verify(intents[number], directory)
         if launches.add(verified) is not None:
             kept[verified.id] = verified.record
     assert len(kept) == RUNS_PER_TICKET_MAX
     if forgotten:
-        launches = Launches(lambda _: [kept[i] for i in sorted(kept)])
+        launches = TicketRunIndex(lambda _: [kept[i] for i in sorted(kept)])
     for intent in intents:
         verified = verify(intent, directory)
         others = launches.others(verified)

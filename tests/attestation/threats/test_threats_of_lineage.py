@@ -11,9 +11,9 @@ import pytest
 from altered import bodied
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.bundles.offline import Report, case_of, verify_bundle
-from comity.attestation.evaluation.tally import Undecided, permit_problem, tally
-from comity.protocol.bodies.execution import Ask, Permit, Refusal, Vote
+from comity.attestation.bundles.offline import BundleReport, case_of, verify_bundle
+from comity.attestation.evaluation.tally import UndecidedTally, permit_problem, tally
+from comity.protocol.bodies.execution import Permit, Refusal, Vote, VoteRequest
 from comity.protocol.bodies.outcome import Obligation, union
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
@@ -25,7 +25,9 @@ from stories import COLUMNS, permit_of, released, roots_of, share
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, World, policy_body
 
 
-def verified(world: World, targets: Sequence[bytes], engines: Mapping[bytes, Edition] = ENGINES) -> Report:
+def verified(
+    world: World, targets: Sequence[bytes], engines: Mapping[bytes, Edition] = ENGINES
+) -> BundleReport:
     bundle = export_bundle(targets, world[INSTITUTE].holdings)
     return verify_bundle(bundle.encoded(), roots_of(world), engines)
 
@@ -196,7 +198,7 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: World) -
         votes.append(bodied(vote, judgements=(msgspec.structs.replace(judgement, outcome=outcome),)))
     epoch = institute.holdings.epoch
     found = tally(votes[:3], tracked.ask, tracked.intent, epoch)
-    assert isinstance(found, Undecided)
+    assert isinstance(found, UndecidedTally)
     assert ("classes_many", {"classes_max": TERMS_MAX}) in [(c.code, c.parameters) for c in found.causes]
     claim = msgspec.structs.replace(
         tracked.permit.body.claims[0],
@@ -226,7 +228,7 @@ def test_consent_that_a_voter_adds_bounds_its_vote(world: World) -> None:
 @pytest.mark.parametrize(
     ("kind", "field", "form"),
     [
-        ("ask", "relied", Ask),
+        ("ask", "relied", VoteRequest),
         ("vote", "adverse", Vote),
         ("permit", "votes", Permit),
         ("refusal", "votes", Refusal),

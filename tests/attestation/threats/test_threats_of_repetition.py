@@ -10,7 +10,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote
+from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
 from comity.protocol.bodies.execution import Observation, Transition
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, ADVERSE_PER_VOTE_MAX, RELIED_MAX
@@ -201,9 +201,9 @@ def test_a_voter_without_the_credential_of_an_intent_that_is_relied_on_declines(
     assert permit is not None
     ask = north.holdings.get(permit.body.ask)
     assert ask is not None
-    asked = AskArrived(ask.record, (other, intent))
+    asked = VoteRequestArrived(ask.record, (other, intent))
     (*_, answer) = south.voter.handle(START, asked)
-    assert isinstance(answer, Decline)
+    assert isinstance(answer, SendDecline)
     assert (answer.code, answer.missing) == ("records_missing", (credential.id,))
     world.tell(credential, only=[SOUTH])
     (*_, answer) = south.voter.handle(START, asked)

@@ -20,13 +20,19 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.evaluation import evaluator as judgement_module
 from comity.attestation.evaluation import tally as tally_module
 from comity.attestation.evaluation.lineage import read_input
-from comity.attestation.evaluation.tally import PermittedByQuorum, tally
-from comity.attestation.state_machines.record_set import Holdings
-from comity.attestation.state_machines.requester import AskAgain, NewsArrived
-from comity.attestation.state_machines.voter import AskArrived, SendVote
-from comity.protocol.bodies.execution import Ask, Item, ItemClass, Observation, ScopeEpoch
+from comity.attestation.evaluation.tally import PermitTally, tally
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.attestation.state_machines.requester import RevoteRequested, UpdatesArrived
+from comity.attestation.state_machines.voter import SendVote, VoteRequestArrived
+from comity.protocol.bodies.execution import (
+    Observation,
+    OutputPartition,
+    PartitionGroup,
+    ScopeEpoch,
+    VoteRequest,
+)
 from comity.protocol.bodies.governance import ReferenceValues
-from comity.protocol.bodies.outcome import Cause, Mode, Obligation
+from comity.protocol.bodies.outcome import Cause, Obligation, OutcomeKind
 from comity.protocol.decision_inputs.editions import BOUNDS
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import CLASSES_MAX, RELIED_MAX
@@ -52,9 +58,9 @@ def test_an_ask_that_mentions_one_input_thousands_of_times(
     """Its certificate is checked once for the judgement, not once for each mention."""
     north = world[NORTH]
     made = north.actuate(permit_of(world, north.intent("plain/a")))
-    items = tuple(Item(generation=1, partition=str(n), inputs=(made.id,) * 64) for n in range(100))
+    items = tuple(OutputPartition(generation=1, partition=str(n), inputs=(made.id,) * 64) for n in range(100))
     groups = tuple(
-        ItemClass(asset=f"{NORTH}/plain/big-{n}", items=items, inputs=(made.id,), reversible=True)
+        PartitionGroup(asset=f"{NORTH}/plain/big-{n}", items=items, inputs=(made.id,), reversible=True)
         for n in range(2)
     )
     intent = north.intent(groups=groups, run="again")
@@ -139,7 +145,7 @@ def approved(world: World, flood: list[SignedRecord]) -> str:
     intent = north.intent("pooled")
     assert world.decide(intent).standing == "deferred"
     world.tell(board.approve("operator/dpo", intent))
-    for at, event in ((START + 20, NewsArrived()), (START + 40, AskAgain(intent.id))):
+    for at, event in ((START + 20, UpdatesArrived()), (START + 40, RevoteRequested(intent.id))):
         world.carry(north.requester, north.requester.handle(at, event), at, frozenset())
     tracked = north.requester.tracked(intent.id)
     assert tracked is not None
@@ -199,13 +205,13 @@ def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.Monke
     assert tracked.ask is not None
     votes: list[Any] = []
     for member in world.members.values():
-        for effect in member.voter.handle(START, AskArrived(tracked.ask.record, tracked.attached)):
+        for effect in member.voter.handle(START, VoteRequestArrived(tracked.ask.record, tracked.attached)):
             if isinstance(effect, SendVote):
                 north.holdings.admit([effect.vote])
                 votes.append(north.holdings.get(effect.vote.id))
     outcome = votes[0].body.judgements[0].outcome
     lie = msgspec.structs.replace(
-        outcome, mode=Mode.RESTRICT, causes=(Cause(code="x"),), obligations=(Obligation(code="o"),)
+        outcome, mode=OutcomeKind.RESTRICT, causes=(Cause(code="x"),), obligations=(Obligation(code="o"),)
     )
     judgement = msgspec.structs.replace(votes[0].body.judgements[0], outcome=lie)
     liar = tracked_vote(world, tracked, judgement)
@@ -219,8 +225,8 @@ def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(tally_module, "_claim", counted)
     result = tally([liar, *votes[1:]], tracked.ask, tracked.intent, north.holdings.epoch)
-    assert isinstance(result, PermittedByQuorum)
-    assert result.claims[0].mode is Mode.EXECUTE
+    assert isinstance(result, PermitTally)
+    assert result.claims[0].mode is OutcomeKind.EXECUTE
     assert liar not in result.votes
     assert tried <= 3
 
@@ -245,7 +251,9 @@ def orphan(world: World, number: int, size: int = 10) -> SignedRecord:
     stray = type(author)(
         author.member, author.signer, author.salt_key, sha256(str(number).encode()), author.coalition
     )
-    ask = Ask(salt=NO_SALT, intent=bytes(32), t=START, epochs=(ScopeEpoch(bytes(32), bytes(32)),), relied=())
+    ask = VoteRequest(
+        salt=NO_SALT, intent=bytes(32), t=START, epochs=(ScopeEpoch(bytes(32), bytes(32)),), relied=()
+    )
     relied = tuple(sorted(sha256(bytes([i])) for i in range(size)))
     return stray.write("ask", msgspec.structs.replace(ask, relied=relied), START)
 
@@ -275,7 +283,7 @@ def test_a_copy_with_a_wrong_signature_takes_no_good_ones_place(world: World) ->
     spoken = north.credential("operator/below", under="operator/late", kind="person")
     wrong = tuple(forged(s) for s in spoken.signatures)
     bad = assemble(spoken.header_bytes, spoken.body_bytes, wrong)
-    holdings: Holdings = world[SOUTH].holdings
+    holdings: RecordSet = world[SOUTH].holdings
     assert holdings.admit([spoken], "honest").parked == (spoken,)
     holdings.admit([bad], "liar")
     holdings.admit([bad], "honest")

@@ -12,14 +12,14 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.requester import (
     NEWS_GAP_S,
     IntentFiled,
-    NewsArrived,
-    SendAsk,
+    SendVoteRequest,
+    UpdatesArrived,
     VoteArrived,
 )
-from comity.attestation.state_machines.voter import AskArrived, SendVote
+from comity.attestation.state_machines.voter import SendVote, VoteRequestArrived
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.governance import ReferenceValues
-from comity.protocol.bodies.outcome import Cause, Extent, Mode, Obligation
+from comity.protocol.bodies.outcome import Cause, Extent, Obligation, OutcomeKind
 from comity.protocol.limits import LEASE_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
@@ -34,7 +34,7 @@ def lying(world: World, name: str, lie: Lie) -> None:
     organization = world[name]
     honest = organization.voter.handle
 
-    def handle(now: int, event: AskArrived) -> tuple[Any, ...]:
+    def handle(now: int, event: VoteRequestArrived) -> tuple[Any, ...]:
         said: list[Any] = []
         for effect in honest(now, event):
             if isinstance(effect, SendVote):
@@ -89,8 +89,10 @@ def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
 @pytest.mark.parametrize(
     "lie",
     [
-        judged(mode=Mode.RESTRICT, extent=TINY, causes=(Cause(code="x"),)),
-        judged(mode=Mode.RESTRICT, obligations=(Obligation(code="unknown"),), causes=(Cause(code="x"),)),
+        judged(mode=OutcomeKind.RESTRICT, extent=TINY, causes=(Cause(code="x"),)),
+        judged(
+            mode=OutcomeKind.RESTRICT, obligations=(Obligation(code="unknown"),), causes=(Cause(code="x"),)
+        ),
         expiring(START + 1),
     ],
     ids=["tiny", "obligation", "short"],
@@ -111,7 +113,7 @@ def test_a_liar_that_answers_quickly_narrows_no_permit(lie: Lie, quick: int) -> 
     assert tracked.permit is not None
     (claim,) = tracked.permit.body.claims
     assert (claim.mode, claim.extent.columns, claim.obligations) == (
-        Mode.EXECUTE,
+        OutcomeKind.EXECUTE,
         ((0, len(COLUMNS) - 1),),
         (),
     )
@@ -131,10 +133,10 @@ def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> li
     """File an intent and deliver the members' votes one by one. Returns the standing after each."""
     requester = world[intent.header.member].requester
     effects = requester.handle(START, IntentFiled(intent))
-    (asked,) = [effect for effect in effects if isinstance(effect, SendAsk)]
+    (asked,) = [effect for effect in effects if isinstance(effect, SendVoteRequest)]
     standing: list[str] = []
     for name in order:
-        for effect in world[name].voter.handle(START, AskArrived(asked.ask, asked.attached)):
+        for effect in world[name].voter.handle(START, VoteRequestArrived(asked.ask, asked.attached)):
             if isinstance(effect, SendVote):
                 requester.handle(START, VoteArrived(asked.ask.id, effect.vote))
         tracked = requester.tracked(intent.id)
@@ -162,8 +164,8 @@ def test_a_trickle_of_news_uses_up_no_asks() -> None:
         body = ReferenceValues(salt=NO_SALT, code=(sha256(str(number).encode()),))
         world.tell(south.owner.write("reference_values", body, START, name=f"n{number}"))
         world.tell(south.observe(intent.id, "passed", claim=f"check_{number}"))
-        world.carry(north.requester, north.requester.handle(now, NewsArrived()), now, frozenset())
+        world.carry(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
     assert (tracked.standing, tracked.asks) == ("deferred", 1)
     world.tell(board.approve("operator/dpo", intent))
-    world.carry(north.requester, north.requester.handle(now + 9, NewsArrived()), now + 9, frozenset())
+    world.carry(north.requester, north.requester.handle(now + 9, UpdatesArrived()), now + 9, frozenset())
     assert tracked.standing == "permitted"

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.bundles import offline as offline_module
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines import record_set as holdings_module
 from comity.attestation.state_machines.evaluation_context import adverse_to
-from comity.protocol.bodies.execution import Item, ItemClass, Observation, Verification
+from comity.protocol.bodies.execution import Observation, OutputPartition, PartitionGroup, Verification
 from comity.protocol.bodies.governance import Consent, OwnerPolicy
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle
@@ -33,7 +33,7 @@ class Read:
         share(self.world, NORTH, INSTITUTE)
         self.runs = 0
 
-    def agent(self, **changes: Any) -> Author:
+    def agent(self, **changes: Any) -> SigningIdentity:
         """An agent of north's, by default one that observes all that north makes."""
         bounds: dict[str, Any] = {"kind": "agent", "actions": ("observe",), **changes}
         self.world.tell(self.north.credential("agent/a", **bounds))
@@ -54,7 +54,7 @@ class Read:
         return standing
 
 
-def failed(author: Author, subject: bytes, at: int = START, number: int = 0) -> SignedRecord:
+def failed(author: SigningIdentity, subject: bytes, at: int = START, number: int = 0) -> SignedRecord:
     body = Observation(salt=NO_SALT, claim="check", parameters={"number": number} if number else {})
     return author.write("observation", body, at, subject=(subject,), outcome="failed")
 
@@ -339,8 +339,8 @@ def test_partition_that_rewrites_a_terminal(world: World, partition: str) -> Non
         {"media_type": partition},
     )
     for changes in said_in:
-        item = Item(generation=1, partition=changes.pop("partition", ""))
-        group = ItemClass(asset=f"{NORTH}/plain/a", items=(item,), **changes)
+        item = OutputPartition(generation=1, partition=changes.pop("partition", ""))
+        group = PartitionGroup(asset=f"{NORTH}/plain/a", items=(item,), **changes)
         intent = north.intent(groups=(group,))
         (rejected,) = world[SOUTH].holdings.admit([intent]).rejected
         assert isinstance(rejected[1], DecodeError)
@@ -353,5 +353,7 @@ def test_partition_that_rewrites_a_terminal(world: World, partition: str) -> Non
 def test_partitions_in_any_script_are_admitted(world: World) -> None:
     north = world[NORTH]
     for partition in ("Übersicht 2024", "患者", "مريض", "a\u200db"):
-        group = ItemClass(asset=f"{NORTH}/plain/a", items=(Item(generation=1, partition=partition),))
+        group = PartitionGroup(
+            asset=f"{NORTH}/plain/a", items=(OutputPartition(generation=1, partition=partition),)
+        )
         assert world.decide(north.intent(groups=(group,), run=partition)).standing == "permitted"

@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client import RefusalForm
+from comity.node.client import RefusalRequest
 from fake_node import FakeNode, execute, restricted
 
 pytestmark = pytest.mark.slow
@@ -141,6 +141,6 @@ def test_all_advice_ends_with_the_asset(node: FakeNode, tmp_path: Path, permit: 
     }:
         ends |= more
     # The node knows each sentence, for `comity why`.
-    told = {form.message for form in node.said("/v1/refusals", RefusalForm)}
+    told = {form.message for form in node.said("/v1/refusals", RefusalRequest)}
     assert told == {text for project, text in said.items() if text and project.governed}
     assert [f"{project}: {text}" for project, text in said.items() if project not in ends] == []

@@ -21,15 +21,15 @@ from comity.attestation.bundles.engine_ids import engine_id
 from comity.attestation.evaluation import evidence as appraisal
 from comity.dagster_bridge import govern
 from comity.node.api import challenge_requests
-from comity.node.client import ActuationForm, NodeError, OutputForm, SourcesForm, StartForm
-from comity.node.client.evidence_schemas import Challenged, ChallengesForm
-from comity.node.client.launch_schemas import LaunchedStep, LaunchForm, StandingsForm
+from comity.node.client import MaterializationRequest, NodeError, OutputSpec, SourceManifest, StartRequest
+from comity.node.client.evidence_schemas import ChallengesRequest, CoalitionChallenges
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec, RunStatusRequest
 from comity.node.derived_state import evidence
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.steps.lifecycle import permit_requests
 from comity.steps.node_access import attesting_client
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from command_line import comity
 from dagster_runs import failure
 from houses import DEADLINE_S
@@ -201,11 +201,11 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
     assert "written at trust tier 3, and signed by the attested execution context" in said
 
     # Another process cannot write under the permit of the attested one.
-    client = PatientClient(north.bridge, 0.0)
+    client = RetryingClient(north.bridge, 0.0)
     context = replace(CONTEXT, **{name: newest(north)["evidence"][0].get(name, "") for name in MEASURED})
     answer = client.submit_step(north.form("hard", context=context))
-    start = north.bridge.start(StartForm(answer.intent, "hard")).start
-    made = ActuationForm(answer.intent, start, f"{NORTH}/hard", DIGEST, 1, "text/csv")
+    start = north.bridge.start(StartRequest(answer.intent, "hard")).start
+    made = MaterializationRequest(answer.intent, start, f"{NORTH}/hard", DIGEST, 1, "text/csv")
     with pytest.raises(NodeError) as refused:
         north.bridge.actuate(made)
     assert refused.value.code == "output_unsigned"
@@ -236,7 +236,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
         (bare.intent, "defer"),
     ]
     with pytest.raises(NodeError):
-        north.bridge.start(StartForm(bare.intent, "measured"))
+        north.bridge.start(StartRequest(bare.intent, "measured"))
     said = north.says("why", "measured")
     assert "-> code: This combination of code and packages does not match any published" in said
     assert f"{INSTITUTE} can mark this context as trusted" in said
@@ -283,13 +283,13 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
     tpm = MadeTpm()
     monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
     with_root(north, institute, "tpm2", ROOT.certificate)
-    PatientClient(north.bridge, 0.0).submit_step(north.form("hard_first", wait_s=0.0))
+    RetryingClient(north.bridge, 0.0).submit_step(north.form("hard_first", wait_s=0.0))
     from_intent(north, institute)
 
     def launched(name: str, device: str) -> Any:
-        steps = [LaunchedStep(name, [OutputForm(name)])]
+        steps = [LaunchStepSpec(name, [OutputSpec(name)])]
         context = replace(CONTEXT, device=device)
-        form = LaunchForm(
+        form = LaunchRequest(
             "dagster", f"{name}-{device}", "job", DIGEST, steps, purpose="study", context=context
         )
         return north.bridge.launch(replace(form, holds=True, wait_s=2.0)).steps[0]
@@ -298,10 +298,12 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
     held = launched("hard_approved", "tpm2")
     assert {need.code for need in held.needs} == {"approval", "tier"}
     officer(institute, "study")(held.intent)
-    eventually(lambda: north.bridge.standings(StandingsForm(["hard_approved-tpm2"]))[0].standing == "decided")
+    eventually(
+        lambda: north.bridge.standings(RunStatusRequest(["hard_approved-tpm2"]))[0].standing == "decided"
+    )
     assert launched("hard_approved", "tpm2").outcome == "ungoverned"
     form = north.form("hard_approved", run="hard_approved-tpm2")
-    answer = PatientClient(north.bridge, 0.0).submit_step(form)
+    answer = RetryingClient(north.bridge, 0.0).submit_step(form)
     assert (answer.intent, answer.outcome) == (held.intent, "execute"), "the approval still counts"
 
 
@@ -311,8 +313,8 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
     here.found("home", [north], policy({"*/**": "internal"}))
     tpm = MadeTpm()
     monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
-    client = PatientClient(north.bridge, 0.0)
-    sources = SourcesForm([{"a.py": DIGEST}, {"b.py": DIGEST}], {"joint": [0], "other": [1]})
+    client = RetryingClient(north.bridge, 0.0)
+    sources = SourceManifest([{"a.py": DIGEST}, {"b.py": DIGEST}], {"joint": [0], "other": [1]})
     answer = client.submit_step(north.form("joint", sources=sources))
     assert answer.outcome == "execute"
     # Records of the third edition cannot name a source.
@@ -328,7 +330,7 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
         shown = north.reader(coalition).intent(asked["intent"])
         assert (shown["evidence"][0]["type"], shown["asks"]) == ("tpm2", 1), "no ask came before the quote"
     given = client._post(
-        "/v1/challenges", ChallengesForm(answer.intent, b"no certificate", b"x"), list[Challenged]
+        "/v1/challenges", ChallengesRequest(answer.intent, b"no certificate", b"x"), list[CoalitionChallenges]
     )
     assert [each.challenges for each in given] == [[], []]
 
@@ -432,7 +434,7 @@ def test_a_step_without_the_device_that_has_failed_goes_on_at_once(here: Studies
     )
     monkeypatch.setenv("COMITY_ATTESTER", f"tpm2:{here.place / 'nothing'}")
     with pytest.raises(NodeError) as failed:
-        PatientClient(north.bridge, 0.0).submit_step(north.form("measured"))
+        RetryingClient(north.bridge, 0.0).submit_step(north.form("measured"))
     assert failed.value.code == "device_failed"
     said = north.says("why", "measured")
     assert ("waiting up to 30 seconds for the device" in said, "did not vote" in said) == (True, False)

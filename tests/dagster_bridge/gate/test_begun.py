@@ -14,7 +14,14 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.node.client import PermittedOutput, StartAnswer, StartForm, StepAnswer, StepForm, TermForm
+from comity.node.client import (
+    CodedReason,
+    PermittedOutput,
+    StartRequest,
+    StartResponse,
+    StepRequest,
+    StepResponse,
+)
 from comity.steps.lifecycle import step_lifecycle
 from dagster_runs import failure, materialize, materialized
 from fake_node import Decide, FakeNode, Refusal, execute, refused, restricted
@@ -46,7 +53,7 @@ def work(tmp_path: Path) -> Work:
 
 
 def denied(code: str) -> Any:
-    def answer(form: StartForm) -> StartAnswer:
+    def answer(form: StartRequest) -> StartResponse:
         raise Refusal(409, code, "not now")
 
     return answer
@@ -89,7 +96,7 @@ def test_what_takes_longer_than_its_permit_lives_is_written_under_its_start(
     hours = itertools.count(0.0, 3_600.0)
     monkeypatch.setattr(step_lifecycle, "time", SimpleNamespace(monotonic=lambda: next(hours)))
     node.decisions = {"released": [execute, restricted(["nothing"])]}
-    node.starts = [lambda form: StartAnswer("ab" * 32, 3), denied("permit_expired")]
+    node.starts = [lambda form: StartResponse("ab" * 32, 3), denied("permit_expired")]
     assert materialize(node, work.asset(), resources=work.resources).success
     (made,) = node.actuations
     assert (made.start, made.duration_ms) == ("ab" * 32, 3_600_000)
@@ -113,7 +120,7 @@ def test_an_input_that_was_loaded_for_a_permit_that_lapsed_is_not_said_to_be_a_n
         return lambda form: replace(execute(form), intent=intent, governed_inputs=governed)
 
     node.decisions = {"patients": execute, "released": [under("ab" * 32), under("cd" * 32)]}
-    node.starts = [lambda form: StartAnswer("57" * 32, 1), denied("permit_expired")]
+    node.starts = [lambda form: StartResponse("57" * 32, 1), denied("permit_expired")]
     result = materialize(node, patients, released, resources=work.resources)
     assert result.success == (not governed)
     if governed:
@@ -130,8 +137,8 @@ def test_outputs_that_are_begun_when_a_permit_lapses_stay_begun_under_the_same_i
 
     ids = iter(["01" * 32, "02" * 32, "03" * 32])
 
-    def begun(form: StartForm) -> StartAnswer:
-        return StartAnswer(next(ids), 1)
+    def begun(form: StartRequest) -> StartResponse:
+        return StartResponse(next(ids), 1)
 
     def under(intent: str, permit: str) -> Decide:
         return lambda form: replace(execute(form), intent=intent, permit=permit)
@@ -153,7 +160,7 @@ def test_what_a_function_leaves_out_was_begun_and_nothing_more(node: FakeNode, w
 
     node.otherwise = execute
     assert materialize(node, either, resources=work.resources).success
-    assert len(node.said("/v1/starts", StartForm)) == 2
+    assert len(node.said("/v1/starts", StartRequest)) == 2
     assert [each.asset for each in node.actuations] == ["clinic-north.example/right"]
 
 
@@ -163,10 +170,10 @@ def test_what_a_permit_leaves_out_is_not_begun_and_may_be_left_out(node: FakeNod
         for name in wanted:
             yield dg.Output(TABLE, name)
 
-    def only_left(form: StepForm) -> StepAnswer:
+    def only_left(form: StepRequest) -> StepResponse:
         said = execute(form)
         kept = [each for each in said.outputs if each.asset.endswith("/left")]
-        return StepAnswer(said.intent, "restrict", kept, permit=said.permit, expires=said.expires)
+        return StepResponse(said.intent, "restrict", kept, permit=said.permit, expires=said.expires)
 
     wanted = ["left"]
     node.otherwise = only_left
@@ -174,30 +181,30 @@ def test_what_a_permit_leaves_out_is_not_begun_and_may_be_left_out(node: FakeNod
     wanted.append("right")
     result = materialize(node, either, resources=work.resources)
     assert failure(result, "either")[1]["comity/causes"][0]["code"] == "output_not_listed"
-    assert {each.asset for each in node.said("/v1/starts", StartForm)} == {"clinic-north.example/left"}
+    assert {each.asset for each in node.said("/v1/starts", StartRequest)} == {"clinic-north.example/left"}
 
 
 @pytest.mark.quick
 def test_a_step_of_which_nothing_is_permitted_does_not_run(node: FakeNode, work: Work) -> None:
-    def nothing(form: StepForm) -> StepAnswer:
+    def nothing(form: StepRequest) -> StepResponse:
         other = PermittedOutput("clinic-north.example/other", "", "execute", [], all_columns=True)
-        return StepAnswer("ab" * 32, "execute", [other], permit="9e" * 32)
+        return StepResponse("ab" * 32, "execute", [other], permit="9e" * 32)
 
     node.otherwise = nothing
     result = materialize(node, work.asset(), resources=work.resources)
     assert failure(result, "released")[1]["comity/causes"][0]["code"] == "output_not_listed"
-    assert (work.ran, node.said("/v1/starts", StartForm)) == (0, [])
+    assert (work.ran, node.said("/v1/starts", StartRequest)) == (0, [])
 
 
 def test_what_could_not_be_written_is_not_begun(node: FakeNode, work: Work) -> None:
     """A name that makes no file, and an obligation that this version does not know."""
-    node.decisions = {"released": restricted(["time"], TermForm("watermark"))}
+    node.decisions = {"released": restricted(["time"], CodedReason("watermark"))}
     node.otherwise = execute
     for key, words in ((("..", "released"), "Cannot materialize"), (("released",), "watermark")):
         result = materialize(node, work.asset(*key), resources=work.resources)
         (step,) = {event.step_key for event in result.all_events if event.is_step_failure}
         assert words in failure(result, step or "")[0]
-    assert (work.ran, node.said("/v1/starts", StartForm)) == (0, [])
+    assert (work.ran, node.said("/v1/starts", StartRequest)) == (0, [])
 
 
 def test_a_function_that_writes_by_itself_is_begun_once(node: FakeNode, work: Work) -> None:
@@ -205,10 +212,10 @@ def test_a_function_that_writes_by_itself_is_begun_once(node: FakeNode, work: Wo
 
     @dg.asset(name="released")
     def made() -> dg.MaterializeResult[Any]:
-        assert len(node.said("/v1/starts", StartForm)) == 1
+        assert len(node.said("/v1/starts", StartRequest)) == 1
         return dg.MaterializeResult(metadata={"by": "hand"})
 
     node.otherwise = execute
     result = materialize(node, made, resources=work.resources, unbound_writes="allow")
     assert materialized(result)["released"]["comity/content"] == "not bound"
-    assert len(node.said("/v1/starts", StartForm)) == 1
+    assert len(node.said("/v1/starts", StartRequest)) == 1

@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client import CheckForm, StepAnswer, StepForm
+from comity.node.client import CheckRequest, StepRequest, StepResponse
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, Refusal, execute, restricted, ungoverned
 
@@ -118,7 +118,7 @@ def test_what_is_said_after_the_output_is_of_that_version(node: FakeNode, resour
     assert said(node) == [("released", "", "rows_there", False, "error")]
 
 
-def reads_governed(form: StepForm) -> StepAnswer:
+def reads_governed(form: StepRequest) -> StepResponse:
     """A step that makes nothing under a permit, and reads something governed."""
     return dataclasses.replace(ungoverned(form), governed_inputs=["released"])
 
@@ -158,7 +158,7 @@ def test_every_partition_that_was_made_is_said_of(node: FakeNode, resources: dic
     ]
 
 
-def refuse(_: CheckForm) -> None:
+def refuse(_: CheckRequest) -> None:
     raise Refusal(503, "governance_missing")
 
 

@@ -13,7 +13,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import solo
 from comity.dagster_bridge import govern
-from comity.node.client import PermittedOutput, TermForm, WithheldForm
+from comity.node.client import CodedReason, PermittedOutput, WithheldData
 from comity.steps.engines.restricting import withheld_report
 from dagster_runs import failure, materialize, materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
@@ -63,12 +63,12 @@ def dbt(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_rows_that_several_obligations_withhold_name_all_of_them() -> None:
-    terms = [TermForm("min_count", {"column": name, "least": 5}) for name in ("lung", "heart")]
-    terms.append(TermForm("min_group_rows", {"column": "ward", "rows": 5}))
-    terms += [TermForm(code, {"column": "refused"}) for code in ("without_flagged", "fixed")]
+    terms = [CodedReason("min_count", {"column": name, "least": 5}) for name in ("lung", "heart")]
+    terms.append(CodedReason("min_group_rows", {"column": "ward", "rows": 5}))
+    terms += [CodedReason(code, {"column": "refused"}) for code in ("without_flagged", "fixed")]
     permitted = PermittedOutput("clinic.example/b", "", "restrict", [], all_columns=True, obligations=terms)
     assert withheld_report([], 4, permitted).withheld == (
-        WithheldForm("without_flagged, min_count, min_group_rows", "refused, heart, lung, ward", 4),
+        WithheldData("without_flagged, min_count, min_group_rows", "refused, heart, lung, ward", 4),
     )
 
 

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.step_schemas import CodedReason
 from dagster_runs import failure, materialize, materialized, stripped
 from fake_node import FakeNode, execute, restricted
 
@@ -279,7 +279,7 @@ def odd(kind: str) -> pd.DataFrame:
 @pytest.mark.parametrize("kind", ["mixed", "permitted", "shapes"])
 def test_a_failure_names_the_column_and_shows_no_value(node: FakeNode, tmp_path: Path, kind: str) -> None:
     released = frame_asset(odd(kind))
-    groups = TermForm("min_group_rows", {"column": "name", "rows": 1})
+    groups = CodedReason("min_group_rows", {"column": "name", "rows": 1})
     result = run(node, tmp_path, released, decide=restricted(["time"], groups))
     text, metadata = failure(result, "released")
     column = "name" if kind == "mixed" else "time"

@@ -17,7 +17,7 @@ import pytest
 
 import dagster_runs
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.node.client.step_schemas import StartForm
+from comity.node.client.step_schemas import StartRequest
 from dagster_runs import Runnable, failure, materialized, stripped
 from fake_node import MEMBER, FakeNode, execute, refused, restricted, ungoverned
 
@@ -324,7 +324,7 @@ class Bench:
 
     def _note(self) -> None:
         self.ran.append(self._name)
-        starts = self.node.said("/v1/starts", StartForm)
+        starts = self.node.said("/v1/starts", StartRequest)
         self.begun.append({(each.asset, day) for each in starts for day in (each.partition, *each.also)})
 
     def _lay_down_patients(self) -> None:
@@ -419,7 +419,7 @@ def test_a_restriction_reaches_the_bytes_of_every_form(
     slots = {(each.asset, each.partition) for each in node.actuations}
     assert len(slots) == len(node.actuations) == len(bench.form.files)
     assert bench.begun == [slots] * len(bench.ran)
-    anew = [each for each in node.said("/v1/starts", StartForm) if not each.goes_on]
+    anew = [each for each in node.said("/v1/starts", StartRequest) if not each.goes_on]
     assert sum(1 + len(each.also) for each in anew) == (
         0 if form in (graph_asset, graph_multi_asset) else len(slots)
     )

@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client.step_schemas import InputForm, StepAnswer, StepForm
+from comity.node.client.step_schemas import InputSpec, StepRequest, StepResponse
 from dagster_runs import Runnable, failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, refused, ungoverned
 
@@ -55,10 +55,10 @@ def released() -> dg.AssetsDefinition:
     return made
 
 
-def reads_only(form: StepForm) -> StepAnswer:
+def reads_only(form: StepRequest) -> StepResponse:
     """What a node says of a step that makes nothing and reads governed assets: their whole ids."""
     names = [each.asset if "." in each.asset else f"{MEMBER}/{each.asset}" for each in form.inputs]
-    return StepAnswer(intent="", outcome="ungoverned", governed_inputs=names)
+    return StepResponse(intent="", outcome="ungoverned", governed_inputs=names)
 
 
 def made_and_altered(node: FakeNode, folder: Path) -> dg.AssetsDefinition:
@@ -184,7 +184,7 @@ def test_an_op_without_assets_has_the_governed_asset_that_it_reads_verified(
         govern(defs, home=node.home, wait_max_s=0.0)
         result = defs.resolve_job_def("nightly").execute_in_process(raise_on_error=False)
         assert failure(result, "export")[1]["comity/causes"][0]["code"] == code
-        assert node.steps[-1].inputs == [InputForm("released")]
+        assert node.steps[-1].inputs == [InputSpec("released")]
     assert seen == []
 
 
@@ -285,7 +285,7 @@ def test_an_observation_of_several_sources_is_gated(node: FakeNode) -> None:
     node.otherwise = refused
     assert not job.execute_in_process(raise_on_error=False).success
     assert ran == []
-    assert node.steps[0].inputs == [InputForm("left"), InputForm("right")]
+    assert node.steps[0].inputs == [InputSpec("left"), InputSpec("right")]
     node.otherwise = ungoverned
     assert job.execute_in_process().success
 
@@ -320,7 +320,7 @@ def test_many_partitions_come_as_a_mapping_and_each_is_verified(node: FakeNode, 
         assert [(each.asset, each.partition) for each in node.reads] == [
             ("visits", key) for key in (keys[0], *keys[1:])
         ]
-        assert node.steps[-1].inputs == [InputForm("visits", key) for key in keys[1:]]
+        assert node.steps[-1].inputs == [InputSpec("visits", key) for key in keys[1:]]
         # One altered partition of three, and none of them is given on.
         with (tmp_path / "own" / "visits" / f"partition={keys[2]}.parquet").open("ab") as file:
             file.write(b" ")
@@ -343,7 +343,7 @@ def test_an_asset_that_reads_its_own_past_has_that_verified(node: FakeNode, tmp_
     options: dict[str, Any] = {"resources": {"io_manager": files(tmp_path)}}
     for key in ("2024-01-01", "2024-01-02"):
         assert materialize(node, total, partition=key, **options).success
-    assert node.steps[-1].inputs == [InputForm("total", "2024-01-01")]
+    assert node.steps[-1].inputs == [InputSpec("total", "2024-01-01")]
     with (tmp_path / "own" / "total" / "partition=2024-01-02.parquet").open("ab") as file:
         file.write(b" ")
     result = materialize(node, total, partition="2024-01-03", **options)

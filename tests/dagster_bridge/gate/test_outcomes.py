@@ -16,7 +16,7 @@ import dagster_runs
 from comity.dagster_bridge import govern
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.introspection.internals import place_gate
-from comity.node.client.step_schemas import RefusalForm, StepAnswer, StepForm, TermForm
+from comity.node.client.step_schemas import CodedReason, RefusalRequest, StepRequest, StepResponse
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import measure_code
 from comity.steps.lifecycle.permit_requests import not_permitted
@@ -46,7 +46,7 @@ def raising(status: int, *problem: str) -> Callable[[object], NoReturn]:
 
 @pytest.mark.quick
 def test_a_reason_without_a_sentence_names_its_rule() -> None:
-    answer = StepAnswer(intent="", outcome="refuse", causes=[TermForm("marketing", rule="no-ads")])
+    answer = StepResponse(intent="", outcome="refuse", causes=[CodedReason("marketing", rule="no-ads")])
     assert "was refused: marketing, from the rule no-ads" in str(not_permitted("released", answer, 0, ""))
 
 
@@ -96,7 +96,7 @@ def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
 
 @pytest.mark.quick
 def test_a_step_whose_code_has_passed_no_preview_does_not_wait(node: FakeNode) -> None:
-    needs = [TermForm("tier", {"at_least": 1}, message="a runtime with trust tier 1 or higher")]
+    needs = [CodedReason("tier", {"at_least": 1}, message="a runtime with trust tier 1 or higher")]
     node.otherwise = lambda form: replace(deferred(form), needs=needs)
     result = materialize(node, asset(), wait_max_s=30.0)
     text, _ = failure(result, "released")
@@ -121,8 +121,8 @@ class Clock:
 
 @pytest.mark.quick
 def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> None:
-    def held(form: StepForm) -> StepAnswer:
-        return StepAnswer(intent=intent_of(form), outcome="held")
+    def held(form: StepRequest) -> StepResponse:
+        return StepResponse(intent=intent_of(form), outcome="held")
 
     clock = Clock()
     made = asset()
@@ -226,7 +226,7 @@ def test_a_step_that_the_node_cannot_ask_for_is_retried_only_if_an_input_may_sti
     assert text == "Comity: Cannot request a permit for step released: Something is missing. Make it first."
     assert (metadata["comity/causes"][0]["code"], metadata["comity/outcome"]) == (code, outcome)
     assert sum(event.is_step_up_for_retry for event in result.all_events) == retries
-    assert [form.codes for form in node.said("/v1/refusals", RefusalForm)] == [[code]]
+    assert [form.codes for form in node.said("/v1/refusals", RefusalRequest)] == [[code]]
 
 
 @pytest.mark.parametrize("code", ["adverse_held", "permit_used"])
@@ -240,8 +240,8 @@ def test_a_start_that_the_node_denies_ends_the_step(node: FakeNode, code: str) -
 
 
 def test_an_output_that_the_permit_does_not_list_is_refused(node: FakeNode) -> None:
-    def nothing(form: StepForm) -> StepAnswer:
-        return StepAnswer(intent=intent_of(form), outcome="execute", permit="9e" * 32)
+    def nothing(form: StepRequest) -> StepResponse:
+        return StepResponse(intent=intent_of(form), outcome="execute", permit="9e" * 32)
 
     node.otherwise = nothing
     _, metadata = failure(materialize(node, asset()), "released")
@@ -327,7 +327,7 @@ def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path:
     ],
 )
 def test_the_tag_of_the_run_follows_its_steps(
-    node: FakeNode, decide: Callable[[StepForm], StepAnswer], value: int, outcome: str
+    node: FakeNode, decide: Callable[[StepRequest], StepResponse], value: int, outcome: str
 ) -> None:
     """The launch gate has tagged the run before its steps were decided."""
 

@@ -15,7 +15,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 import dagster_runs
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
-from comity.node.client import StepAnswer
+from comity.node.client import StepResponse
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.launch_tickets import authority
 from comity.steps.node_access.preview_selection import preview_of
@@ -90,7 +90,7 @@ def test_a_preview_does_not_write_into_stores_of_the_project(
                 assert "would overwrite production data" in said
     assert {form.credential for form in node.steps} == {"preview/pr-12"}
     # No policy covers these, so the node does not say where their data belong.
-    node.otherwise = lambda _: StepAnswer("", "ungoverned", governed_inputs=[])
+    node.otherwise = lambda _: StepResponse("", "ungoverned", governed_inputs=[])
     result = dagster_runs.materialize(node, *project())
     assert "no policy is enforced for plain" in failure(result, "plain")[0]
     assert dagster_runs.materialize(node, *project(), preview_writes="allow").success
@@ -204,7 +204,7 @@ def test_a_step_that_would_write_where_production_writes_does_not_begin(
     node.otherwise = lambda form: (
         dataclasses.replace(execute(form), apart="preview/pr-12")
         if form.outputs
-        else StepAnswer("", "ungoverned", governed_inputs=[])
+        else StepResponse("", "ungoverned", governed_inputs=[])
     )
     job = made if isinstance(made, dg.JobDefinition) else None
     own, governed = OwnStore(), GovernedFilesIOManager(base=str(tmp_path), home=str(node.home))

@@ -9,7 +9,7 @@ import pytest
 
 import dagster_runs
 from comity.dagster_bridge import govern
-from comity.node.client.step_schemas import InputForm, StartForm
+from comity.node.client.step_schemas import InputSpec, StartRequest
 from comity.protocol.errors import ConfigError
 from dagster_runs import failure, materialized
 from fake_node import FakeNode, execute, refused
@@ -156,7 +156,7 @@ def test_a_subset_of_a_multi_asset_asks_only_for_what_is_selected(node: FakeNode
     assert materialize(node, models, select=["mart"], unbound_reads="allow").success
     (form,) = node.steps
     assert [each.asset for each in form.outputs] == ["mart"]
-    assert form.inputs == [InputForm("staged")]
+    assert form.inputs == [InputSpec("staged")]
 
 
 def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: list[str]) -> None:
@@ -183,7 +183,7 @@ def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: list[s
     asked = [form for form in node.steps if form.step == "counted"]
     assert len(asked) == 2
     assert asked[0] == asked[1]
-    assert asked[0].inputs == [InputForm("raw")]
+    assert asked[0].inputs == [InputSpec("raw")]
     assert materialized(result)["counted"]["comity/outcome"] == "execute"
     node.decisions = {"counted": refused}
     ran.clear()
@@ -204,9 +204,9 @@ def test_static_partitions_are_named_with_those_that_they_read(node: FakeNode) -
         assert materialize(node, visits, counted, partition="south", **options).success
         by_step = {form.step: form for form in node.steps}
         assert [(each.asset, each.partition) for each in by_step["counted"].outputs] == [("counted", "south")]
-        assert by_step["counted"].inputs == [InputForm("visits", "south")]
+        assert by_step["counted"].inputs == [InputSpec("visits", "south")]
         assert materialize(node, visits, total, select=["total"], **options).success
-    assert node.steps[-1].inputs == [InputForm("visits", "north"), InputForm("visits", "south")]
+    assert node.steps[-1].inputs == [InputSpec("visits", "north"), InputSpec("visits", "south")]
 
 
 @pytest.mark.slow
@@ -225,7 +225,7 @@ def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
     assert result.success
     (form,) = node.steps
     assert [each.partition for each in form.outputs] == ["a", "b", "c"]
-    (start,) = node.said("/v1/starts", StartForm)
+    (start,) = node.said("/v1/starts", StartRequest)
     assert [start.partition, *start.also] == ["a", "b", "c"]
     assert set(materialized(result)) == {"charts[a]", "charts[b]", "charts[c]"}
 
@@ -263,7 +263,7 @@ def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: li
     assert ran == []
     form = next(form for form in node.steps if form.checks)
     assert form.checks == ["patients:plausible"]
-    assert (form.outputs, form.inputs) == ([], [InputForm("patients")])
+    assert (form.outputs, form.inputs) == ([], [InputSpec("patients")])
 
 
 @pytest.mark.slow
@@ -325,7 +325,7 @@ def test_an_observation_is_gated(node: FakeNode, ran: list[str]) -> None:
     node.otherwise = refused
     assert not job.execute_in_process(raise_on_error=False).success
     assert ran == []
-    assert (node.steps[0].outputs, node.steps[0].inputs) == ([], [InputForm("upstream")])
+    assert (node.steps[0].outputs, node.steps[0].inputs) == ([], [InputSpec("upstream")])
     node.otherwise = execute
     assert job.execute_in_process().success
     assert ran == ["upstream"]
@@ -358,7 +358,7 @@ def test_a_partners_asset_is_named_whole(node: FakeNode) -> None:
     pooled = empty_asset("pooled", deps=[partner])
     node.otherwise = execute
     materialize(node, partner, pooled, unbound_reads="allow")
-    assert node.steps[0].inputs == [InputForm("clinic-north.example/released")]
+    assert node.steps[0].inputs == [InputSpec("clinic-north.example/released")]
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from upath import UPath
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.steps.enforcement import restriction
 from comity.steps.enforcement.original_types import arranged
@@ -27,11 +27,11 @@ from patient_values import before, values_policy
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
-FLAGGED = TermForm("without_flagged", {"column": "out"})
-ROUNDED = TermForm("coarser", {"columns": "days", "step": 10})
+FLAGGED = CodedReason("without_flagged", {"column": "out"})
+ROUNDED = CodedReason("coarser", {"columns": "days", "step": 10})
 
 
-def permit(columns: list[str], *obligations: TermForm) -> PermittedOutput:
+def permit(columns: list[str], *obligations: CodedReason) -> PermittedOutput:
     return PermittedOutput("a.example/a", "", "restrict", columns, False, list(obligations))
 
 
@@ -157,7 +157,7 @@ GROWING = {
     "replaced": (restricted(ALL, ROUNDED), 14, False, "'days' that have not been replaced"),
     "flagged": (restricted(ALL, FLAGGED), 20, True, "contains rows that the permit filters out"),
     "untold": (
-        restricted(ALL, FLAGGED, TermForm("fixed", {"columns": "out"})),
+        restricted(ALL, FLAGGED, CodedReason("fixed", {"columns": "out"})),
         20,
         None,
         "cannot check whether",
@@ -227,9 +227,9 @@ def test_a_store_that_loads_no_table_gets_no_record(node: FakeNode, tmp_path: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flagged", [FLAGGED, TermForm("without_flagged", {"columns": "out"})])
+@pytest.mark.parametrize("flagged", [FLAGGED, CodedReason("without_flagged", {"columns": "out"})])
 def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
-    node: FakeNode, tmp_path: Path, flagged: TermForm
+    node: FakeNode, tmp_path: Path, flagged: CodedReason
 ) -> None:
     class Merging(Rows):
         def load_input(self, context: dg.InputContext) -> Any:

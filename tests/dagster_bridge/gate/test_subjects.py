@@ -23,21 +23,21 @@ from structlog.testing import capture_logs
 from api_calls import CODE, solo, step, submit
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import (
-    ActuationForm,
-    FormInvalidError,
+    InvalidRequestError,
+    MaterializationRequest,
     NodeClient,
     NotFoundError,
     NotPermittedError,
-    StartForm,
+    StartRequest,
 )
 from comity.node.client.connections import WORKER_VARIABLES
-from comity.node.client.problems import Refused
-from comity.node.client.subject_index_schemas import IndexPartForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.subject_index_schemas import IndexPartRequest
 from comity.node.data_subjects import subject_client
 from comity.node.data_subjects.subject_client import send_index
-from comity.node.data_subjects.subject_index import Subjects, subject_text
+from comity.node.data_subjects.subject_index import SubjectSet, subject_text
 from comity.node.maintenance.backup import unpack_backup, write_backup
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import keep_part
 from comity.node.views import indexed_versions
 from command_line import comity
@@ -73,21 +73,23 @@ def deciding(name: str, value: Any, column: Any = "id", metadata: Any = None, **
     return decided
 
 
-def run(home: Home | None, assets: list[Any], store: Any, **options: Any) -> dg.ExecuteInProcessResult:
+def run(
+    home: NodeDirectory | None, assets: list[Any], store: Any, **options: Any
+) -> dg.ExecuteInProcessResult:
     govern(dg.Definitions(assets), home=home and home.path, purpose="survival_study", wait_max_s=20.0)
     return dg.materialize(assets, resources={"io_manager": store}, raise_on_error=False, **options)
 
 
-def why(home: Home, subject: object, *words: str, status: int = 0) -> Any:
+def why(home: NodeDirectory, subject: object, *words: str, status: int = 0) -> Any:
     return comity("why", "--subject", subject, *words, "--home", home.path, "--json", status=status).json
 
 
-def found(home: Home, subject: object, *words: str) -> list[tuple[str, str, int]]:
+def found(home: NodeDirectory, subject: object, *words: str) -> list[tuple[str, str, int]]:
     decisions = why(home, subject, *words)["decisions"]
     return sorted((d["asset"].partition("/")[2], d["partition"], d["generation"]) for d in decisions)
 
 
-def files(home: Home, base: Path, **options: Any) -> GovernedFilesIOManager:
+def files(home: NodeDirectory, base: Path, **options: Any) -> GovernedFilesIOManager:
     return GovernedFilesIOManager(base=str(base), home=str(home.path), **options)
 
 
@@ -95,7 +97,7 @@ def files_with(folder: Path, text: str) -> list[Path]:
     return [path for path in folder.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
 
 
-async def beside_a_node(place: Path, test: Callable[[Home], None]) -> None:
+async def beside_a_node(place: Path, test: Callable[[NodeDirectory], None]) -> None:
     async with solo(place) as house:
         await in_thread(test, house.home)
 
@@ -136,7 +138,7 @@ async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.M
     commands = [each for each in steps if not isinstance(each, Written)]
     await in_thread(typed, "comity init clinic.example")
     async with street() as here:
-        await here.start(Home(place / "node"))
+        await here.start(NodeDirectory(place / "node"))
         assert await in_thread(materialize)
         for example in commands:
             example.require_shown(await in_thread(typed, example.command))
@@ -149,7 +151,7 @@ async def test_every_store_indexes_the_rows_that_it_keeps(place: Path) -> None:
     lung = pd.DataFrame({name: [1] * 5 + [99] for name in COLUMNS} | {"time": [1, 2, 3, 4, 4, 99]})
     floats = pd.DataFrame({"id": [12345678901.0, None]})
 
-    def test(home: Home) -> None:
+    def test(home: NodeDirectory) -> None:
         stores = [
             files(home, place / "parquet"),
             files(home, place / "csv", format="csv"),
@@ -182,7 +184,7 @@ async def test_each_partition_has_its_own_index(place: Path, monkeypatch: pytest
     table = pd.DataFrame({"id": [1, 2, 2], "ward": ["a", "a", "b"]})
     tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
 
-    def test(home: Home) -> None:
+    def test(home: NodeDirectory) -> None:
         stores = {"own": files(home, place), "base": DuckDBPandasIOManager(database=str(place / "db.duckdb"))}
         for name, store in stores.items():
             wards = dg.StaticPartitionsDefinition(["a", "b"])
@@ -214,7 +216,7 @@ async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> 
         "plain__itself": "cannot inspect its rows",
     }
 
-    def test(home: Home) -> None:
+    def test(home: NodeDirectory) -> None:
         for store in (files(home, place / "kept"), dg.FilesystemIOManager(base_dir=str(place / "kept"))):
             assets = [
                 deciding("released", lung, "age"),
@@ -249,7 +251,7 @@ async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> 
 
 @pytest.mark.slow
 async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
-    def test(home: Home) -> None:
+    def test(home: NodeDirectory) -> None:
         names = ("changed", "emptied", "lost", "sound")
         assets = [deciding(f"plain/{name}", pd.DataFrame({"id": [1, 2]})) for name in names]
         assert run(home, assets, files(home, place)).success
@@ -276,8 +278,8 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
         home.data_secret.write_bytes(bytes(32))
         assert why(home, 1, "plain/sound", status=1)["unchecked"][0]["problem"] == "key_missing"
         (place / "restored").mkdir()
-        unpack_backup(place / "backup", Home(place / "restored"))
-        shutil.copy(Home(place / "restored").data_secret, home.data_secret)
+        unpack_backup(place / "backup", NodeDirectory(place / "restored"))
+        shutil.copy(NodeDirectory(place / "restored").data_secret, home.data_secret)
         shutil.copy(place / "restored/subjects" / paths["sound"].name, paths["sound"])
         assert found(home, 1, "plain/sound") == [("plain/sound", "", 1)]
         # A version that was found wrong is listed once, and says so.
@@ -323,29 +325,29 @@ async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
 
         # A worker gets no key for another asset.
         answer = await submit(served.house, step("plain/b"))
-        start = (await served.house.ask(lambda its: its.start(StartForm(answer.intent, "plain/b")))).start
-        other, subjects = NodeClient.of_worker(access), Subjects("id", ["a"])
-        part = IndexPartForm(start, hashlib.sha256(b"x").hexdigest(), 1, 0, b"x")
+        start = (await served.house.ask(lambda its: its.start(StartRequest(answer.intent, "plain/b")))).start
+        other, subjects = NodeClient.of_worker(access), SubjectSet("id", ["a"])
+        part = IndexPartRequest(start, hashlib.sha256(b"x").hexdigest(), 1, 0, b"x")
         for path, form in (("/v1/subject-keys", {"start": start}), ("/v1/subject-indexes", part)):
             with pytest.raises(NotPermittedError, match="does not cover"):
                 await in_thread(other._json, path, form)
         with pytest.raises(NotFoundError):
             await in_thread(send_index, other, CODE, "", subjects)
         # A record names only an index that the node has, and that was made for its version.
-        made = ActuationForm(answer.intent, start, "plain/b", CODE, 1, "text/csv")
+        made = MaterializationRequest(answer.intent, start, "plain/b", CODE, 1, "text/csv")
         for index in (CODE, report["decisions"][0]["index"]):
-            with pytest.raises(FormInvalidError, match="no index with this digest"):
+            with pytest.raises(InvalidRequestError, match="no index with this digest"):
                 await served.house.ask(lambda its, i=index: its.actuate(replace(made, subjects=i)))
 
 
 def test_parts_may_be_repeated_and_have_to_add_up(tmp_path: Path) -> None:
-    home, digest = Home(tmp_path), hashlib.sha256(b"abcd").digest()
-    first, last = (IndexPartForm(CODE, digest.hex(), 4, at, data) for at, data in ((0, b"ab"), (2, b"cd")))
-    with pytest.raises(Refused, match="previous part has not been uploaded"):
+    home, digest = NodeDirectory(tmp_path), hashlib.sha256(b"abcd").digest()
+    first, last = (IndexPartRequest(CODE, digest.hex(), 4, at, data) for at, data in ((0, b"ab"), (2, b"cd")))
+    with pytest.raises(RequestRefusedError, match="previous part has not been uploaded"):
         keep_part(home, last)
-    with pytest.raises(Refused, match="must lie within the index"):
+    with pytest.raises(RequestRefusedError, match="must lie within the index"):
         keep_part(home, replace(first, size=2**40))
-    with pytest.raises(Refused, match="don't match this digest"):
+    with pytest.raises(RequestRefusedError, match="don't match this digest"):
         keep_part(home, replace(first, data=b"abcx"))
     assert [keep_part(home, each) for each in (first, first, last, last)] == [False, False, True, True]
     assert home.subject_index(digest).read_bytes() == b"abcd"

@@ -19,15 +19,15 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client.step_schemas import (
-    ActuationForm,
+    CodedReason,
+    MaterializationRequest,
     PermittedOutput,
-    ReadForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
+    ReadRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.steps.enforcement import restriction
-from comity.steps.tables.arrow import ReadBounds, arrow_table, parse_table, table_bytes
+from comity.steps.tables.arrow import ReadLimits, arrow_table, parse_table, table_bytes
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, Refusal, execute, intent_of, restricted
@@ -40,8 +40,8 @@ def files(folder: Path, **options: Any) -> dict[str, Any]:
     return {"io_manager": GovernedFilesIOManager(**given)}
 
 
-def reads_only(form: StepForm) -> StepAnswer:
-    return StepAnswer(
+def reads_only(form: StepRequest) -> StepResponse:
+    return StepResponse(
         intent="", outcome="ungoverned", governed_inputs=[f"{MEMBER}/{each.asset}" for each in form.inputs]
     )
 
@@ -204,7 +204,7 @@ def test_an_ungoverned_step_cannot_report_a_governed_asset(node: FakeNode, way: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("decide", [execute, lambda form: StepAnswer(intent="", outcome="ungoverned")])
+@pytest.mark.parametrize("decide", [execute, lambda form: StepResponse(intent="", outcome="ungoverned")])
 def test_a_result_cannot_claim_a_decision(node: FakeNode, tmp_path: Path, decide: Any) -> None:
     @dg.asset
     def released() -> dg.Output[pd.DataFrame]:
@@ -263,7 +263,7 @@ def test_a_dictionary_behind_an_extension_type_keeps_no_withheld_value(mode: Any
     codes = pa.array([0, 0, 0, 1], pa.int32())
     coded = pa.DictionaryArray.from_arrays(codes, pa.array(["kept", SECRET]))
     table = pa.table({"age": pa.ExtensionArray.from_storage(Coded(), coded), "inst": [1, 1, 1, 2]})
-    groups = TermForm("min_group_rows", {"column": "inst", "rows": 3})
+    groups = CodedReason("min_group_rows", {"column": "inst", "rows": 3})
     output = PermittedOutput("c.example/released", "", mode, ["age", "inst"], True, [groups])
     with pytest.raises(UnwritableError, match="'age' has an extension type"):
         restriction.restricted(table, output)
@@ -278,7 +278,7 @@ def refusing(node: FakeNode, monkeypatch: pytest.MonkeyPatch, *, recorded: bool)
     """Let the node say no, or record and then fall silent."""
     actuate = node._actuate
 
-    def answer(form: ActuationForm) -> object:
+    def answer(form: MaterializationRequest) -> object:
         if recorded:
             actuate(form)
             raise Refusal(500, "internal")
@@ -375,11 +375,11 @@ def test_a_small_file_of_many_rows_is_not_built_in_memory() -> None:
     data = large()
     assert len(data) < 20_000
     with pytest.raises(UnwritableError, match="uses more than 1000000 bytes"):
-        parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(1_000_000))
-    within = parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(32_000_000, 1_000_000))
+        parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(1_000_000))
+    within = parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(32_000_000, 1_000_000))
     assert within.num_rows == 1_000_000
     with pytest.raises(UnwritableError, match="its record specifies 7"):
-        parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(32_000_000, 7))
+        parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(32_000_000, 7))
 
 
 @pytest.mark.slow
@@ -388,14 +388,14 @@ def test_a_small_file_of_one_long_value_is_not_built_in_memory() -> None:
     data = table_bytes(pa.table({"a": long}), "parquet")
     assert len(data) < 100_000
     with pytest.raises(UnwritableError) as caught:
-        parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(1_000_000))
+        parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(1_000_000))
     assert caught.value.cause.code == "table_too_large"
 
 
 def test_short_lines_of_a_wide_csv_file_are_counted_as_wide() -> None:
     data = ("a" + ",a".join(str(n) for n in range(1_000)) + "\n" + "1\n" * 10_000).encode()
     with pytest.raises(UnwritableError, match="uses more than"):
-        parse_table(data, "csv", as_arrow=False, bounds=ReadBounds(1_000_000))
+        parse_table(data, "csv", as_arrow=False, bounds=ReadLimits(1_000_000))
 
 
 @pytest.mark.slow
@@ -464,8 +464,8 @@ def test_a_refused_read_names_the_partition(node: FakeNode, tmp_path: Path) -> N
 
 
 def test_the_runs_log_says_what_is_waited_for(node: FakeNode, capfd: pytest.CaptureFixture[str]) -> None:
-    def held(form: StepForm) -> StepAnswer:
-        return StepAnswer(intent=intent_of(form), outcome="held", votes={"south.example": "silent"})
+    def held(form: StepRequest) -> StepResponse:
+        return StepResponse(intent=intent_of(form), outcome="held", votes={"south.example": "silent"})
 
     @dg.asset
     def released() -> None:
@@ -499,7 +499,7 @@ def test_without_dagster_the_import_says_what_to_install() -> None:
 @pytest.mark.slow
 def test_reads_name_the_partition_to_the_node(node: FakeNode, tmp_path: Path) -> None:
     """The fake's ledger is by partition; what it is asked is what it looks at."""
-    asked: list[ReadForm] = []
+    asked: list[ReadRequest] = []
     node.on_read = asked.append
     assert is_written(node, 1, files(tmp_path))
     assert loaded(tmp_path, node)["x"].tolist() == [1]

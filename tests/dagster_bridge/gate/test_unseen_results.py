@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.introspection.return_types import Origin
+from comity.dagster_bridge.introspection.return_types import AssetProducer
 from comity.steps.tables.table_inspection import columns_in
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, execute, restricted
@@ -95,7 +95,7 @@ def test_the_annotation_and_the_source_tell_a_value_only_if_it_is_certain() -> N
     for kind, functions in expected.items():
         for function in functions:
             made = dg.asset(function)
-            assert Origin(made.key, made.op, made.op.output_defs[0]).kind() is kind, function.__name__
+            assert AssetProducer(made.key, made.op, made.op.output_defs[0]).kind() is kind, function.__name__
 
 
 @pytest.mark.slow

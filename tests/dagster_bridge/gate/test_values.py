@@ -23,11 +23,11 @@ from api_calls import make as record
 from audited import CONTEXT
 from audited import run as command
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
-from comity.node.client import OutputForm
+from comity.node.client import OutputSpec
 from comity.node.client.permit_values import key_id
 from comity.node.maintenance.backup import unpack_backup, write_backup
 from comity.node.node_dir.data_keys import derived_key, shared_key
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity_process import PIPE, ComityProcess
 from command_line import comity
 from dagster_runs import failure
@@ -48,7 +48,7 @@ def quiet():
         yield
 
 
-def make(home: Home, store: Any, name: str, value: Any, purpose="survival_study", **metadata) -> Any:
+def make(home: NodeDirectory, store: Any, name: str, value: Any, purpose="survival_study", **metadata) -> Any:
     ran = []
 
     @dg.asset(key=name.split("/"), metadata={f"comity/{key}": each for key, each in metadata.items()})
@@ -65,11 +65,11 @@ def make(home: Home, store: Any, name: str, value: Any, purpose="survival_study"
     )
 
 
-def files(home: Home, base: Path, **options: Any) -> GovernedFilesIOManager:
+def files(home: NodeDirectory, base: Path, **options: Any) -> GovernedFilesIOManager:
     return GovernedFilesIOManager(base=str(base), home=str(home.path), **options)
 
 
-def withdraw(home: Home, base: Path, *ids: int) -> None:
+def withdraw(home: NodeDirectory, base: Path, *ids: int) -> None:
     listed = pd.DataFrame({"patient": pd.array(ids, "int64")})
     assert make(home, files(home, base), "plain/withdrawals", listed, subject="patient").success
 
@@ -88,7 +88,7 @@ def database_rows(path: Path, table: str) -> Any:
 
 
 async def test_every_store_keeps_the_same_values(place: Path) -> None:
-    def test(home: Home) -> None:
+    def test(home: NodeDirectory) -> None:
         withdraw(home, place, 4)
         stores = {
             "a": files(home, place),
@@ -128,7 +128,7 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
 
 
 async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(place: Path) -> None:
-    def test(home: Home) -> None:
+    def test(home: NodeDirectory) -> None:
         store = files(home, place)
         said = comity(
             "intent", "explain", "--asset", "released/a", "--purpose", "care", "--home", home.path, status=1
@@ -152,7 +152,7 @@ async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(pl
 
 
 async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: Path) -> None:
-    def run(home: Home, form: str, setting: str = "", status: int = 0) -> Any:
+    def run(home: NodeDirectory, form: str, setting: str = "", status: int = 0) -> Any:
         output = f'asset = "released/x"\nfile = "x.{form}"\nformat = "{form}"\n{setting}'
         (place / "intent.toml").write_text(f'step = "x"\npurpose = "care"\n[outputs.out]\n{output}')
         program = "import os, shutil, sys; shutil.copy(sys.argv[1], os.environ['COMITY_OUTPUT_OUT'])"
@@ -163,7 +163,7 @@ async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: 
         assert process.returncode == status, errors
         return errors
 
-    def test(home: Home) -> None:
+    def test(home: NodeDirectory) -> None:
         withdraw(home, place, 4)
         pq.write_table(before(), place / "raw.parquet")
         pyarrow.csv.write_csv(before(), place / "raw.csv")
@@ -179,7 +179,7 @@ async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: 
 
 
 async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> None:
-    def test(north: Home, south: Home) -> None:
+    def test(north: NodeDirectory, south: NodeDirectory) -> None:
         for home in (north, south):
             withdraw(home, home.path / "data", 4)
         said = make(north, files(north, place), "released/a", before())
@@ -211,8 +211,8 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         assert "has been modified" in comity("key", "take", handed, "--home", south.path, status=2).errors
         write_backup(south, place / "backup")
         (place / "restored").mkdir()
-        unpack_backup(place / "backup", Home(place / "restored"))
-        assert shared_key(Home(place / "restored"), "survival_study") == key
+        unpack_backup(place / "backup", NodeDirectory(place / "restored"))
+        assert shared_key(NodeDirectory(place / "restored"), "survival_study") == key
 
     async with inhabited(found(place, (NORTH, SOUTH), policy=values_policy("shared"))) as houses:
         for house in houses.values():
@@ -225,7 +225,7 @@ async def test_a_rollback_brings_nobody_back_who_has_withdrawn(place: Path) -> N
         await in_thread(withdraw, house.home, place)
         for name, expected in (("plain/a", "rolled_back"), ("released/a", "quarantined")):
             for run in ("1", "2"):
-                outputs = [OutputForm(name, media_type="text/csv", reversible=True)]
+                outputs = [OutputSpec(name, media_type="text/csv", reversible=True)]
                 form = step(name, run=run, purpose="care", context=CONTEXT, outputs=outputs)
                 await record(house, await submit(house, form), run.encode())
             version = (await command(house, "lineage", "show", name, "--json")).json["target"]

@@ -21,7 +21,7 @@ from comity.dagster_bridge.gate import gate
 from comity.node.client import NodeClient, WorkerAccess, worker_access
 from comity.node.client.connections import WORKER_VARIABLES
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_certificates import trusted_by_workers
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
@@ -69,7 +69,7 @@ def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
 ) -> None:
     access = worker_access(node.comity("worker", "issue", "etl", "--asset", "**")["variables"])
     assert access is not None
-    proxy = CuttingProxy(access, Home(node.home))
+    proxy = CuttingProxy(access, NodeDirectory(node.home))
     began: list[threading.Thread] = []
 
     @dg.asset
@@ -154,7 +154,7 @@ def test_another_user_of_the_machine_works_with_a_token_and_cannot_read_the_keys
     child = os.fork()
     if not child:
         try:
-            os.write(theirs, _said_by_another_user(access, Home(node.home)).encode())
+            os.write(theirs, _said_by_another_user(access, NodeDirectory(node.home)).encode())
         finally:
             os._exit(0)
     os.close(theirs)
@@ -167,7 +167,7 @@ def test_another_user_of_the_machine_works_with_a_token_and_cannot_read_the_keys
         os.close(ours)
 
 
-def _said_by_another_user(access: WorkerAccess, home: Home) -> str:
+def _said_by_another_user(access: WorkerAccess, home: NodeDirectory) -> str:
     os.setgroups([])
     os.setgid(NOBODY)
     os.setuid(NOBODY)

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
-from comity.node.client import StepAnswer, StepForm, TermForm, WayTried
+from comity.node.client import CodedReason, ExecutionModePrediction, StepRequest, StepResponse
 from comity.steps.storage.samples_and_previews import SAMPLE_ROWS_MAX, sample_of
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
@@ -33,13 +33,15 @@ def node() -> Iterator[FakeNode]:
         yield running
 
 
-def in_way(way: Any, decide: Callable[[StepForm], StepAnswer] = execute) -> Callable[[StepForm], StepAnswer]:
+def in_way(
+    way: Any, decide: Callable[[StepRequest], StepResponse] = execute
+) -> Callable[[StepRequest], StepResponse]:
     """A decision for one way, with what was looked at before it was chosen."""
 
-    def decided(form: StepForm) -> StepAnswer:
+    def decided(form: StepRequest) -> StepResponse:
         tried = [
-            WayTried(way, "execute", chosen=True),
-            WayTried("staged", "refuse", causes=[TermForm("only_apart")]),
+            ExecutionModePrediction(way, "execute", chosen=True),
+            ExecutionModePrediction("staged", "refuse", causes=[CodedReason("only_apart")]),
         ]
         return dataclasses.replace(decide(form), way=way, ways=tried, way_reason="it goes")
 
@@ -164,7 +166,7 @@ def test_a_sample_of_what_the_work_wrote_by_itself(node: FakeNode, own: Own) -> 
 
 def test_obligations_are_met_by_the_sample(node: FakeNode, own: Own) -> None:
     """Groups that the whole table fills, and a sample of it does not."""
-    small = TermForm("min_group_rows", {"column": "n", "rows": 2})
+    small = CodedReason("min_group_rows", {"column": "n", "rows": 2})
     node.decisions["released"] = in_way("sampled", restricted(["n"], small))
 
     @dg.asset(name="released")
@@ -246,7 +248,7 @@ def test_a_check_in_a_preview_looks_at_the_version_of_the_preview(
 
     assert materialize(node, released, resources=own.resources).success
     node.decisions["released"] = lambda form: dataclasses.replace(execute(form), apart="preview/pr-12")
-    node.decisions["released_looked_at"] = lambda _: StepAnswer(
+    node.decisions["released_looked_at"] = lambda _: StepResponse(
         "", "ungoverned", governed_inputs=[f"{MEMBER}/released"], apart="preview/pr-12"
     )
     assert materialize(node, changed, looked_at, resources=own.resources).success

@@ -13,7 +13,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.node.client.step_schemas import ActuationAnswer, ActuationForm
+from comity.node.client.step_schemas import MaterializationRequest, MaterializationResponse
 from comity.steps.storage import interfaces
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.duckdb import versions as duckdb_versions
@@ -131,7 +131,7 @@ def test_partitions_before_one_that_is_refused_are_made_and_no_others(
     node.otherwise, own = execute, Own(tmp_path)
     actuate = node._actuate
 
-    def refused(form: ActuationForm) -> ActuationAnswer:
+    def refused(form: MaterializationRequest) -> MaterializationResponse:
         if form.partition == DAYS[2]:
             raise Refusal(409, "adverse_held", "a revocation is held")
         return actuate(form)
@@ -151,7 +151,7 @@ def test_partitions_are_recorded_by_one_request_and_none_is_lost_with_its_answer
     node.otherwise, own = execute, Own(tmp_path)
     actuate, answers = node._actuate, [True, False, True]
 
-    def together(form: ActuationForm) -> ActuationAnswer:
+    def together(form: MaterializationRequest) -> MaterializationResponse:
         first = replace(actuate(form), also=[actuate(each) for each in form.also])
         if answers.pop(0):
             return first

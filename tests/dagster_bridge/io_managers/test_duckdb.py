@@ -18,8 +18,8 @@ import pyarrow as pa
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenTable
-from comity.node.client import TermForm
-from comity.steps.storage.interfaces import FileError, Slot
+from comity.node.client import CodedReason
+from comity.steps.storage.interfaces import AssetPartition, FileError
 from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning, writing
@@ -33,7 +33,7 @@ pytestmark = [
 ]
 
 COLUMNS = ["time", "sex"]
-SMALL = TermForm("min_group_rows", {"column": "sex", "rows": 2})
+SMALL = CodedReason("min_group_rows", {"column": "sex", "rows": 2})
 
 
 @pytest.fixture
@@ -182,7 +182,7 @@ def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: Own) 
         own.ask("SELECT * FROM released")
     # Who asks Comity reads each as it was written.
     for key, value in (("a", 1), ("b", "x")):
-        kept = own.storage().current(Slot(("released",), key))
+        kept = own.storage().current(AssetPartition(("released",), key))
         assert kept is not None
         assert kept.table.column("n").to_pylist() == [value]
 
@@ -191,11 +191,11 @@ def test_more_partitions_than_a_view_shows_say_so(own: Own, monkeypatch: pytest.
     monkeypatch.setattr("comity.steps.storage.duckdb.versions.PARTITIONS_SHOWN", 2)
     storage = own.storage()
     for key in "abc":
-        slot = Slot(("released",), key)
+        slot = AssetPartition(("released",), key)
         storage.promote(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
     with pytest.raises(duckdb.Error, match="has more than 2 partitions"):
         own.ask("SELECT * FROM released")
-    assert storage.current(Slot(("released",), "b")) is not None
+    assert storage.current(AssetPartition(("released",), "b")) is not None
 
 
 # How it meets the rest
@@ -244,14 +244,14 @@ found = importlib.util.find_spec
 importlib.util.find_spec = lambda name, *more: None if name == "duckdb" else found(name, *more)
 import comity.dagster_bridge as bridge
 from comity.steps.storage.duckdb.storage import DuckDBStorage
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from comity.protocol.errors import ConfigError
 from pathlib import Path
 bridge.GovernedDuckDBIOManager(database=sys.argv[1])
 path = Path(sys.argv[1])
 path.touch()
 try:
-    DuckDBStorage(path).current(Slot(("a",)))
+    DuckDBStorage(path).current(AssetPartition(("a",)))
 except ConfigError as exc:
     print(exc)
 """

@@ -14,7 +14,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from comity.dagster_bridge.io_managers.governed_io_manager import Reader
+from comity.dagster_bridge.io_managers.governed_io_manager import AssetReader
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.input_asset import StoredAsset
 from duckdb_tables import Own, consumed
@@ -94,7 +94,7 @@ def shown(own: Own, rows: int = 1) -> int:
 
 def read_by_a_consumer(own: Own, node: FakeNode, partition: str = "") -> int:
     """What whoever comes next reads, verified."""
-    reader = Reader(gate=None, step=None, home=node.home)
+    reader = AssetReader(gate=None, step=None, home=node.home)
     found = reader.admitted(StoredAsset("released", own.storage(), ("released",)), partition)
     (value,) = set(found.content.table.column("n").to_pylist())
     return int(value)

@@ -16,7 +16,7 @@ import trio
 from api_calls import approver, equip, submit_record
 from comity.attestation.state_machines.releases import agreement, version_agreement
 from comity.dagster_bridge import GovernedFilesIOManager, StepRefused, govern
-from comity.node.client import NodeClient, ReleaseForm, TermForm, VerificationForm
+from comity.node.client import CodedReason, NodeClient, ReleaseRequest, VerificationRequest
 from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
 from comity.node.signing.context import now
 from comity.protocol.bodies.governance import Release
@@ -160,11 +160,15 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         await north.run("release", "withdraw", record, *officer)
         record = json.loads(await approve("--version", rows[2]["version"][:8], "--json"))["record"]
         assert (await north.copied(), north.kept(), await south.reads(2)) == (2, [2, 3, 4], 2)
-        asked = await north.house.ask(lambda client: client.releasable(ReleaseForm(rows[2]["version"], "*")))
+        asked = await north.house.ask(
+            lambda client: client.releasable(ReleaseRequest(rows[2]["version"], "*"))
+        )
         copy = await trio.to_thread.run_sync(hand_of(homes[NORTH]).record, asked.record)
         assert decode_body(copy).parameters == {"member": "*", "approval_1": record}
         assert "generation 2, approved by person/" in await north.run("uses", "pooled")
-        older = await north.house.ask(lambda client: client.releasable(ReleaseForm(rows[1]["version"], "*")))
+        older = await north.house.ask(
+            lambda client: client.releasable(ReleaseRequest(rows[1]["version"], "*"))
+        )
         assert "a newer version was already copied" in older.causes[0].message
 
         await north.run("release", "decline", "pooled", "--reason", "too few", "--yes", *officer)
@@ -183,7 +187,7 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
 
         await north.make()
         await approve("--yes")
-        failed = VerificationForm("pooled", "failed", checks=[TermForm("row_count_wrong")])
+        failed = VerificationRequest("pooled", "failed", checks=[CodedReason("row_count_wrong")])
         await north.house.ask(lambda client: client.verify_version(failed), "operator")
         assert (await north.copied(), north.kept()) == (2, [2])
         await north.make()

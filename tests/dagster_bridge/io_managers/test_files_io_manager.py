@@ -17,13 +17,13 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, ReadRefused, govern
 from comity.node.client.step_schemas import (
-    ReadForm,
-    StartAnswer,
-    StartForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
-    WithheldForm,
+    CodedReason,
+    ReadRequest,
+    StartRequest,
+    StartResponse,
+    StepRequest,
+    StepResponse,
+    WithheldData,
 )
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, Refusal, execute, refused, restricted, ungoverned
@@ -33,8 +33,8 @@ pytestmark = [pytest.mark.slow_file, pytest.mark.usefixtures("permitting")]
 COLUMNS = ["time", "sex"]
 
 
-def two_per_site() -> TermForm:
-    return TermForm("min_group_rows", {"column": "inst", "rows": 2})
+def two_per_site() -> CodedReason:
+    return CodedReason("min_group_rows", {"column": "inst", "rows": 2})
 
 
 def patients() -> pd.DataFrame:
@@ -95,7 +95,7 @@ def test_what_the_permit_withholds_is_never_written(node: FakeNode, places: Plac
     assert (made.asset, made.rows, made.columns) == ("clinic-north.example/released", 4, COLUMNS)
     assert made.digest == hashlib.sha256(written.read_bytes()).hexdigest()
     assert (made.size, made.media_type) == (written.stat().st_size, "application/vnd.apache.parquet")
-    assert made.withheld == [WithheldForm("min_group_rows", "inst", 2, ["4", "null"])]
+    assert made.withheld == [WithheldData("min_group_rows", "inst", 2, ["4", "null"])]
     metadata = materialized(result)["released"]
     assert metadata["comity/outcome"] == "restrict"
     assert metadata["comity/content"] == "bound"
@@ -110,9 +110,9 @@ def test_what_the_permit_withholds_is_never_written(node: FakeNode, places: Plac
 def test_the_start_is_recorded_before_the_first_byte(node: FakeNode, places: Places) -> None:
     seen: list[list[str]] = []
 
-    def look(form: StartForm) -> StartAnswer:
+    def look(form: StartRequest) -> StartResponse:
         seen.append([path.name for path in places.base.glob("*")])
-        return StartAnswer(start="57" * 32, attempt=1)
+        return StartResponse(start="57" * 32, attempt=1)
 
     node.starts = [look]
     assert materialize(node, released(), resources=places.resources()).success
@@ -122,7 +122,7 @@ def test_the_start_is_recorded_before_the_first_byte(node: FakeNode, places: Pla
 
 
 def test_a_denied_start_leaves_no_file(node: FakeNode, places: Places) -> None:
-    def denied(form: StartForm) -> StartAnswer:
+    def denied(form: StartRequest) -> StartResponse:
         raise Refusal(409, "adverse_held", "a revocation is held")
 
     node.starts = [denied]
@@ -133,16 +133,16 @@ def test_a_denied_start_leaves_no_file(node: FakeNode, places: Places) -> None:
 @pytest.mark.parametrize(
     ("obligation", "code"),
     [
-        (TermForm("watermark", {"strength": 3}), "obligation_unknown"),
-        (TermForm("min_group_rows", {"column": "site", "rows": 5}), "obligation_column_missing"),
-        (TermForm("min_group_rows", {"column": "inst"}), "obligation_invalid"),
-        (TermForm("min_group_rows", {"column": "inst", "rows": "many"}), "obligation_invalid"),
-        (TermForm("min_group_rows", {"column": "inst", "rows": 0}), "obligation_invalid"),
-        (TermForm("min_group_rows", {"column": "inst", "rows": 5, "noise": 1}), "obligation_invalid"),
+        (CodedReason("watermark", {"strength": 3}), "obligation_unknown"),
+        (CodedReason("min_group_rows", {"column": "site", "rows": 5}), "obligation_column_missing"),
+        (CodedReason("min_group_rows", {"column": "inst"}), "obligation_invalid"),
+        (CodedReason("min_group_rows", {"column": "inst", "rows": "many"}), "obligation_invalid"),
+        (CodedReason("min_group_rows", {"column": "inst", "rows": 0}), "obligation_invalid"),
+        (CodedReason("min_group_rows", {"column": "inst", "rows": 5, "noise": 1}), "obligation_invalid"),
     ],
 )
 def test_an_obligation_that_cannot_be_met_stops_the_write(
-    node: FakeNode, places: Places, obligation: TermForm, code: str
+    node: FakeNode, places: Places, obligation: CodedReason, code: str
 ) -> None:
     node.otherwise = restricted(COLUMNS, obligation)
     result = materialize(node, released(), resources=places.resources())
@@ -150,7 +150,7 @@ def test_an_obligation_that_cannot_be_met_stops_the_write(
     assert not places.base.exists()
     assert (node.actuations, node.discards) == ([], [])
     # Only what the table has is known after the work alone.
-    assert len(node.said("/v1/starts", StartForm)) == (code == "obligation_column_missing")
+    assert len(node.said("/v1/starts", StartRequest)) == (code == "obligation_column_missing")
 
 
 def test_a_function_that_writes_by_itself_is_held_back(node: FakeNode, places: Places) -> None:
@@ -238,7 +238,7 @@ def test_what_is_parsed_is_what_was_hashed_also_if_the_file_is_exchanged_meanwhi
     made, seen = released(), list[pd.DataFrame]()
     file = places.base / "released.parquet"
 
-    def exchange(form: ReadForm) -> None:
+    def exchange(form: ReadRequest) -> None:
         pq.write_table(pa.table({"time": [0]}), file)
 
     node.on_read = exchange
@@ -259,7 +259,7 @@ def test_partners_get_no_version_with_what_vouches_for_the_next(
     shared = places.exchange / "clinic-north.example" / "released.parquet.comity"
     before = shared.read_bytes()
 
-    def promote(form: ReadForm) -> None:
+    def promote(form: ReadRequest) -> None:
         (places.base / "released.parquet.comity").write_text("the next")
 
     node.on_read = promote
@@ -292,9 +292,9 @@ def test_a_partners_asset_is_verified_even_where_the_step_is_ungoverned(
 
 def test_only_what_the_node_calls_governed_is_verified(node: FakeNode, places: Places) -> None:
     def with_inputs(*governed: str) -> Any:
-        def decide(form: StepForm) -> StepAnswer:
+        def decide(form: StepRequest) -> StepResponse:
             answer = execute(form)
-            return StepAnswer(
+            return StepResponse(
                 answer.intent,
                 answer.outcome,
                 answer.outputs,

@@ -14,11 +14,11 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client.governance_schemas import ReleaseAnswer, ReleaseForm
-from comity.node.client.step_schemas import PublishedForm
+from comity.node.client.governance_schemas import ReleaseRequest, ReleaseResponse
+from comity.node.client.step_schemas import PublicationRequest
 from comity.node.clock import SystemClock
 from comity.node.maintenance.doctor import examine
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from dagster_runs import materialize, materialized, run_beside
 from fake_node import FakeNode, Refusal, execute
 from world import COLUMNS, NORTH
@@ -59,7 +59,7 @@ def warnings_of(instance: dg.DagsterInstance, run: str) -> list[str]:
 
 def found_by_doctor(home: Path) -> dict[str, str]:
     """What the doctor warns of, by asset."""
-    found = [each for each in examine(Home(home), SystemClock(), {}) if each.check == "published"]
+    found = [each for each in examine(NodeDirectory(home), SystemClock(), {}) if each.check == "published"]
     return {each.about: each.sentence for each in found if each.verdict == "warning"}
 
 
@@ -128,7 +128,7 @@ def test_a_node_that_takes_no_note_stops_no_run(node: FakeNode, tmp_path: Path) 
 def test_without_an_answer_there_is_no_copy_until_the_next_read(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def busy(form: ReleaseForm) -> ReleaseAnswer:
+    def busy(form: ReleaseRequest) -> ReleaseResponse:
         raise Refusal(503, "busy")
 
     monkeypatch.setenv("COMITY_HOME", str(node.home))
@@ -166,7 +166,7 @@ def test_a_copy_that_a_reader_finishes_is_told_of(
     assert materialize(node, made, resources=resources).success
     shared = tmp_path / "exchange" / NORTH / "patients.parquet.comity"
     shared.write_bytes(b"of the version before")
-    before = len(node.said("/v1/publications", PublishedForm))
+    before = len(node.said("/v1/publications", PublicationRequest))
     assert materialize(node, made, report, select=["report"], resources=resources).success
-    told = node.said("/v1/publications", PublishedForm)[before]
+    told = node.said("/v1/publications", PublicationRequest)[before]
     assert (told.wildcard, told.copy) == ("*", str(shared.with_suffix("")))

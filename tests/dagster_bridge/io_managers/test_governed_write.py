@@ -16,12 +16,12 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
-from comity.dagster_bridge.io_managers.governed_io_manager import Reader
-from comity.node.client import TermForm
+from comity.dagster_bridge.io_managers.governed_io_manager import AssetReader
+from comity.node.client import CodedReason
 from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, sidecar_of
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import frame
 from fake_node import FakeNode, Refusal, restricted, ungoverned
@@ -34,7 +34,7 @@ pytestmark = [
 ]
 
 COLUMNS = ["time", "sex"]
-SMALL = TermForm("min_group_rows", {"column": "sex", "rows": 2})
+SMALL = CodedReason("min_group_rows", {"column": "sex", "rows": 2})
 
 
 class Own:
@@ -101,7 +101,7 @@ def test_what_the_work_wrote_within_its_permit_is_promoted(node: FakeNode, own: 
     ],
 )
 def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
-    node: FakeNode, own: Own, table: pd.DataFrame, obligations: tuple[TermForm, ...], code: str
+    node: FakeNode, own: Own, table: pd.DataFrame, obligations: tuple[CodedReason, ...], code: str
 ) -> None:
     assert materialize(node, returning(frame()), resources=own.resources()).success
     before = own.file.read_bytes()
@@ -119,7 +119,7 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
 
 
 def test_groups_that_nobody_can_look_at_are_not_recorded(node: FakeNode, own: Own) -> None:
-    small = TermForm("min_group_rows", {"column": "inst", "rows": 2})
+    small = CodedReason("min_group_rows", {"column": "inst", "rows": 2})
     node.decisions["released"] = restricted(COLUMNS, small)
     result = materialize(node, writing(own, frame()), resources=own.resources())
     assert "The step was not started" in failure(result, "released")[0]
@@ -213,10 +213,10 @@ import pandas as pd
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.lifecycle.versions import NewVersion, commit, read_back, release, stage
-from comity.steps.lifecycle.starts import BegunOutput
-from comity.steps.storage.interfaces import Slot
+from comity.steps.lifecycle.starts import StartedOutput
+from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.arrow import arrow_table
-from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
+from comity.node.client import NodeClient, PermittedOutput, StartRequest, StepResponse
 
 base, home = Path(sys.argv[1]), sys.argv[2]
 
@@ -239,16 +239,16 @@ def write(number, at, after, put_back):
 
     storage = FilesStorage(AssetFolder(base, shared=False, versions=2), "csv")
     permitted = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
-    answer = StepAnswer("ab" * 32, "execute")
+    answer = StepResponse("ab" * 32, "execute")
     dying = SimpleNamespace(actuate=mortal(client.actuate), discard=client.discard)
     prepared = storage.prepare(arrow_table(pd.DataFrame({"n": [number]})))
     for name in ("open", "fsync", "replace", "link", "unlink", "mkdir"):
         setattr(os, name, mortal(getattr(os, name)))
     if put_back:
-        assert storage.put_back(Slot(("released",)), *put_back)
+        assert storage.put_back(AssetPartition(("released",)), *put_back)
     else:
-        output = BegunOutput(dying, answer, permitted, client.start(StartForm(answer.intent, permitted.asset)))
-        versions = [NewVersion(Slot(("released",)), output, prepared)]
+        output = StartedOutput(dying, answer, permitted, client.start(StartRequest(answer.intent, permitted.asset)))
+        versions = [NewVersion(AssetPartition(("released",)), output, prepared)]
         stage(storage, versions)
         read_back(storage, versions)
         commit(storage, versions, 0, lambda _: None)
@@ -297,7 +297,7 @@ def nursery(node: FakeNode, own: Own) -> Iterator[Nursery]:
 def read_next(own: Own, node: FakeNode) -> int:
     """What whoever comes next reads, verified."""
     asset = Files(own.base, format="csv").own("released", ("released",))
-    found = Reader(gate=None, step=None, home=node.home).admitted(asset, "")
+    found = AssetReader(gate=None, step=None, home=node.home).admitted(asset, "")
     return int(found.content.file.data.decode().splitlines()[1])
 
 
@@ -349,7 +349,10 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
 def test_whoever_is_killed_while_a_version_is_put_back_leaves_one_of_both_whole(
     own: Own, nursery: Nursery, when: str, *, thorough: bool
 ) -> None:
-    storage, slot = FilesStorage(AssetFolder(own.base, shared=False, versions=2), "csv"), Slot(("released",))
+    storage, slot = (
+        FilesStorage(AssetFolder(own.base, shared=False, versions=2), "csv"),
+        AssetPartition(("released",)),
+    )
     path = storage.path(slot)
     versions: dict[bytes, bytes] = {}
     for number in (1, 2):

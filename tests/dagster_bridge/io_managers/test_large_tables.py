@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.steps.enforcement.restriction import _restricted_whole
 from comity.steps.storage.disk import large_files
 from comity.steps.tables import batches
@@ -43,11 +43,11 @@ TABLE = pa.table(
     }
 )
 GROUPS = (
-    TermForm("min_group_rows", {"column": "site", "rows": 200}),
-    TermForm("min_group_rows", {"column": "ward", "rows": 400}),
-    TermForm("min_count", {"column": "persons", "least": 2}),
-    TermForm("min_count", {"column": "persons", "least": 3}),
-    TermForm("min_count", {"column": "visits", "least": 2}),
+    CodedReason("min_group_rows", {"column": "site", "rows": 200}),
+    CodedReason("min_group_rows", {"column": "ward", "rows": 400}),
+    CodedReason("min_count", {"column": "persons", "least": 2}),
+    CodedReason("min_count", {"column": "persons", "least": 3}),
+    CodedReason("min_count", {"column": "visits", "least": 2}),
 )
 
 
@@ -119,7 +119,9 @@ def test_a_large_file_that_the_function_wrote_is_held_to_its_permit(node: FakeNo
     write = written(tmp_path)
     assert made(node, tmp_path, write(TABLE)).success
     assert (tmp_path / "own" / "released.parquet").read_bytes() == (tmp_path / "scratch.parquet").read_bytes()
-    node.otherwise = restricted(["time", "ward"], TermForm("min_group_rows", {"column": "ward", "rows": 660}))
+    node.otherwise = restricted(
+        ["time", "ward"], CodedReason("min_group_rows", {"column": "ward", "rows": 660})
+    )
     for table, code in (
         (TABLE, "staged_column_not_permitted"),
         (TABLE.select(["time", "ward"]), "staged_rows_not_permitted"),
@@ -127,7 +129,9 @@ def test_a_large_file_that_the_function_wrote_is_held_to_its_permit(node: FakeNo
         result = made(node, tmp_path, write(table))
         assert [each["code"] for each in failure(result, "released")[1]["comity/causes"]] == [code]
     large = TABLE.select(["ward", "time"]).replace_schema_metadata({"note": "ANNA"})
-    node.otherwise = restricted(["time", "ward"], TermForm("min_group_rows", {"column": "ward", "rows": 4}))
+    node.otherwise = restricted(
+        ["time", "ward"], CodedReason("min_group_rows", {"column": "ward", "rows": 4})
+    )
     assert made(node, tmp_path, write(large)).success
     data = (tmp_path / "own" / "released.parquet").read_bytes()
     assert b"ANNA" in (tmp_path / "scratch.parquet").read_bytes()
@@ -142,7 +146,7 @@ def test_a_query_with_other_rows_the_second_time_is_not_written(node: FakeNode, 
         return frame.with_columns(site=pl.int_range(0, frame.height) // (100 if len(rounds) < 3 else 99))
 
     query = pl.from_arrow(TABLE).lazy().map_batches(shuffled)
-    node.otherwise = restricted(["time"], TermForm("min_group_rows", {"column": "site", "rows": 100}))
+    node.otherwise = restricted(["time"], CodedReason("min_group_rows", {"column": "site", "rows": 100}))
     result = made(node, tmp_path, query)
     assert [each["code"] for each in failure(result, "released")[1]["comity/causes"]] == [
         "staged_rows_not_permitted"

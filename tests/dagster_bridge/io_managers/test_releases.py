@@ -18,7 +18,7 @@ from comity.dagster_bridge.gate.failures import WriteRefused
 from comity.node.api.app import application
 from comity.node.client import NodeClient
 from comity.node.client.node_errors import error_of_answer
-from comity.node.client.problems import Problem
+from comity.node.client.problems import ErrorResponse
 from comity.protocol.bodies.governance import Release
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange.partner_copies import PartnerCopies
@@ -93,7 +93,7 @@ async def router_without_the_path() -> bytes:
 
 @pytest.mark.parametrize("who", ["an earlier release", "a proxy", "a node without the version"])
 async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path: Path, who: str) -> None:
-    unheld = Problem("not_found", "no version 5757 of this organization is held here")
+    unheld = ErrorResponse("not_found", "no version 5757 of this organization is held here")
     answers = {
         "an earlier release": await router_without_the_path(),
         "a proxy": b"<html><title>404 Not Found</title></html>",

@@ -14,9 +14,14 @@ from api_calls import solo, step, submit, submit_record
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.govern import warn_of_misspelled
 from comity.dagster_bridge.introspection.asset_facts import outputs_made
-from comity.dagster_bridge.introspection.gate_facts import GateFacts, SeveralGatesError, announce, gate_facts
+from comity.dagster_bridge.introspection.gate_facts import (
+    ConflictingGatesError,
+    GateFacts,
+    announce,
+    gate_facts,
+)
 from comity.dagster_bridge.introspection.reversibility import NO_STORES, stores_of
-from comity.node.client import ContextForm, OutputForm
+from comity.node.client import OutputSpec, StepMeasurement
 from comity.node.coalition.policy_templates import RULES_TEMPLATE
 from comity.node.node_dir.keystore import create_key
 from comity.node.signing.approvals_and_tickets import approval
@@ -93,7 +98,7 @@ def test_a_misspelled_name_in_publish_is_told(tmp_path: Path, caplog: pytest.Log
 
 
 def said(**changes: Any) -> GateFacts:
-    context = ContextForm("3", "x", "00", 1, "00", 1)
+    context = StepMeasurement("3", "x", "00", 1, "00", 1)
     fields: dict[str, Any] = {"code": "00", "context": context, **changes}
     return GateFacts(**fields)
 
@@ -106,7 +111,7 @@ def test_gates_that_differ_only_in_their_assets_are_one() -> None:
     assert found is not None
     assert found.stores == {"a": "versioned", "b": "swap", "c": "versioned"}
     announce(defs, said(purpose="other"))
-    with pytest.raises(SeveralGatesError):
+    with pytest.raises(ConflictingGatesError):
         gate_facts(defs.metadata)
 
 
@@ -129,7 +134,7 @@ async def test_policy_wants_more_for_what_cannot_be_taken_back(place: Path) -> N
     async with solo(place, policy=policy_body(RULES + CAREFUL)) as house:
         for reversible, outcome in ((True, "execute"), (False, "defer")):
             name = f"plain/{'kept' if reversible else 'lost'}"
-            form = step(name, outputs=[OutputForm(name, reversible=reversible)], wait_s=0.5)
+            form = step(name, outputs=[OutputSpec(name, reversible=reversible)], wait_s=0.5)
             answer = await submit(house, form)
             causes = [] if reversible else ["cannot_be_taken_back"]
             assert (answer.outcome, [cause.code for cause in answer.causes]) == (outcome, causes)

@@ -14,7 +14,7 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
-from comity.node.client import VerificationForm
+from comity.node.client import VerificationRequest
 from comity.protocol.bodies.governance import Release
 from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.steps.storage.disk.asset_folder import kept_versions
@@ -87,7 +87,7 @@ class Pipeline:
 
 
 async def fail(house: RunningHouse, version: str) -> None:
-    form = VerificationForm(version, "failed")
+    form = VerificationRequest(version, "failed")
     said = await house.ask(lambda client: client.verify_version(form), "operator")
     assert said.counts
 

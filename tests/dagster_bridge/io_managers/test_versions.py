@@ -19,7 +19,7 @@ import pyarrow as pa
 import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile, WrittenTable
-from comity.node.client import ActuationForm
+from comity.node.client import MaterializationRequest
 from comity.steps.storage.disk.asset_folder import AssetFolder, kept_versions, sidecar_of, unfinished
 from comity.steps.storage.disk.file_system import make_private
 from comity.steps.storage.disk.locks import folder_lock
@@ -28,7 +28,7 @@ from comity.steps.storage.exchange.location import FolderExchange, in_turn
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.generations import generation_of
 from comity.steps.storage.input_asset import StoredAsset
-from comity.steps.storage.interfaces import FileError, Slot, Storage
+from comity.steps.storage.interfaces import AssetPartition, FileError, Storage
 from dagster_runs import materialize
 from duckdb_tables import returning
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
@@ -36,7 +36,7 @@ from sidecars import sidecar
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 
-RELEASED = Slot(("released",))
+RELEASED = AssetPartition(("released",))
 LONG_AGO_S = 8 * 24 * 3_600
 
 
@@ -87,7 +87,7 @@ def test_as_many_versions_are_kept_as_configured(tmp_path: Path, store: str) -> 
     for versions, word in ((2, "versioned"), (0, "swap")):
         kept = Kept(tmp_path / word, store, versions)
         kept.make(1, 2, 3, 4)
-        assert not kept.storage.put_back(Slot(("other",)), kept.digests[2])
+        assert not kept.storage.put_back(AssetPartition(("other",)), kept.digests[2])
         assert [kept.back(number) for number in (1, 2)] == [False, versions > 0]
 
 
@@ -333,7 +333,9 @@ def grow_old(kept: Kept) -> None:
 def recorded(node: FakeNode, kept: Kept, number: int) -> None:
     """Let a writer end after the node has recorded its version, and before that has its place."""
     said = kept.storage.describe(kept.stage(number))
-    node._actuate(ActuationForm("", "", f"{MEMBER}/released", said.digest, said.size, said.media_type))
+    node._actuate(
+        MaterializationRequest("", "", f"{MEMBER}/released", said.digest, said.size, said.media_type)
+    )
 
 
 def writing(kept: Kept, table: pd.DataFrame) -> dg.AssetsDefinition:

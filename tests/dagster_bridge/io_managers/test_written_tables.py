@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, restricted
 
@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.usefixtures("permitting"),
 ]
 
-BY_SITE = TermForm("min_group_rows", {"column": "site", "rows": 2})
+BY_SITE = CodedReason("min_group_rows", {"column": "site", "rows": 2})
 
 
 def made(

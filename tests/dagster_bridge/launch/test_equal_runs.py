@@ -13,7 +13,7 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge.launch.coordinator import ASK_AGAIN_S_MIN
-from comity.node.client import ActuationForm, StartForm
+from comity.node.client import MaterializationRequest, StartRequest
 from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from dagster_queue import Queue, queue
@@ -70,8 +70,10 @@ class Approved:
     def make(self, intent: str) -> None:
         """Do the work that was permitted, as the process of a run does."""
         client = self.house.client()
-        started = client.start(StartForm(intent, "pooled"))
-        made = ActuationForm(intent, started.start, "pooled", sha256(b"pooled").hex(), 6, "text/csv", rows=1)
+        started = client.start(StartRequest(intent, "pooled"))
+        made = MaterializationRequest(
+            intent, started.start, "pooled", sha256(b"pooled").hex(), 6, "text/csv", rows=1
+        )
         client.actuate(made)
 
 

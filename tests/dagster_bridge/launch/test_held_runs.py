@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from comity.dagster_bridge.launch.coordinator import ASK_AGAIN_S_MIN, COMPARE_EVERY_S
-from comity.node.client import StepAnswer, StepForm, TermForm
-from comity.node.client.step_schemas import SlotForm
+from comity.node.client import CodedReason, StepRequest, StepResponse
+from comity.node.client.step_schemas import PartitionReference
 from dagster_queue import Queue
 from fake_node import MEMBER, FakeNode, deferred, execute, fake_home, refused
 from launching import launching
@@ -45,10 +45,10 @@ def submitted(made: Queue, *assets: str, **options: Any) -> str:
     return run
 
 
-def lacking(form: StepForm) -> StepAnswer:
+def lacking(form: StepRequest) -> StepResponse:
     """What it reads is not here: no intent could be filed."""
-    cause = TermForm("input_without_lineage", message="this node has no record of how it was made")
-    return StepAnswer(intent="", outcome="defer", causes=[cause], needs=[cause])
+    cause = CodedReason("input_without_lineage", message="this node has no record of how it was made")
+    return StepResponse(intent="", outcome="defer", causes=[cause], needs=[cause])
 
 
 def asked_at(made: Queue, run: str) -> int:
@@ -160,7 +160,7 @@ def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
 ) -> None:
     run = made.submit("a")
 
-    def cancelled(form: StepForm) -> StepAnswer:
+    def cancelled(form: StepRequest) -> StepResponse:
         made.instance.report_run_canceled(made.run(run))
         return deferred(form)
 
@@ -185,8 +185,8 @@ def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again
 def test_a_held_run_says_who_declined_why_and_what_to_do(made: Queue, node: FakeNode) -> None:
     said = "declined by spiffe://clinic-south.example/operator/1, dpo of clinic-south.example: too early"
 
-    def declined(form: StepForm) -> StepAnswer:
-        cause = TermForm("approval_declined", {"reason": "too early"}, message=said)
+    def declined(form: StepRequest) -> StepResponse:
+        cause = CodedReason("approval_declined", {"reason": "too early"}, message=said)
         return replace(deferred(form), causes=[cause])
 
     run = submitted(made, "a")
@@ -271,10 +271,12 @@ def test_the_process_of_a_run_looks_at_no_other(made: Queue) -> None:
 
 
 def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
-    def without_two(form: StepForm) -> StepAnswer:
+    def without_two(form: StepRequest) -> StepResponse:
         said = execute(form)
         outputs = [each for each in said.outputs if each.asset != f"{MEMBER}/two"]
-        return replace(said, outcome="restrict", outputs=outputs, left_waiting=[SlotForm(f"{MEMBER}/two")])
+        return replace(
+            said, outcome="restrict", outputs=outputs, left_waiting=[PartitionReference(f"{MEMBER}/two")]
+        )
 
     node.governs("*/one", "*/two")
     node.decisions["parts"] = [without_two, execute, deferred]
@@ -292,7 +294,7 @@ def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Pat
 
 @pytest.mark.quick
 def test_who_makes_assets_only_together_is_told_what_to_do(tmp_path: Path, node: FakeNode) -> None:
-    def left_alone(form: StepForm) -> StepAnswer:
+    def left_alone(form: StepRequest) -> StepResponse:
         said = execute(form)
         outputs = [each for each in said.outputs if each.asset == f"{MEMBER}/left"]
         return replace(said, outcome="restrict", outputs=outputs)

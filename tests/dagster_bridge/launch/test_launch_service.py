@@ -19,7 +19,7 @@ from api_calls import equip, submit_record
 from comity.node.launching.dagster_webserver import TICKET_TAG
 from comity.node.launching.ticket_tags import ticket_in
 from comity.node.node_dir.keystore import companion, create_key
-from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
+from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess
@@ -148,7 +148,7 @@ async def an_agent_launches_by_graphql_with_its_own_key_and_once(
     clicker = await person(
         house, CredentialOptions("operator/clicks", "person", ("data-steward",), assets=("survival",))
     )
-    ticket = launch_ticket(clicker, TicketWords(clicked, "__ASSET_JOB", ("survival",)))
+    ticket = launch_ticket(clicker, TicketOptions(clicked, "__ASSET_JOB", ("survival",)))
     await submit_record(house, ticket)
     state = await apart(dagster.run_until, clicked, "SUCCESS", hold="released", outcome="execute")
     assert ticket_in(state.tags) == base64.b64encode(ticket.encoded()).decode()

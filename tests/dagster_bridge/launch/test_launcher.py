@@ -12,7 +12,13 @@ import pytest
 
 from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
-from comity.node.client import StepAnswer, StepForm, TermForm, WayTried, continuation_of
+from comity.node.client import (
+    CodedReason,
+    ExecutionModePrediction,
+    StepRequest,
+    StepResponse,
+    continuation_of,
+)
 from dagster_queue import Queue
 from fake_node import FakeNode, deferred, execute, fake_home, refused, restricted, ungoverned
 from launching import launching
@@ -58,14 +64,14 @@ def test_a_permitted_run_is_handed_over_and_says_so(made: Queue) -> None:
 
 
 def test_a_restricted_run_is_not_said_to_do_everything(made: Queue, node: FakeNode) -> None:
-    left_out = TermForm("column_left_out", message="a column is left out")
+    left_out = CodedReason("column_left_out", message="a column is left out")
     node.decisions["a"] = lambda form: replace(restricted(["n"])(form), causes=[left_out])
     run = submitted(made, "a")
     assert made.tags(run) == {"launch": "handed", "outcome": "restrict", "reason": "column_left_out"}
 
 
 def test_the_cause_that_decides_comes_first(made: Queue, node: FakeNode) -> None:
-    left_out = TermForm("column_left_out", message="a column is left out")
+    left_out = CodedReason("column_left_out", message="a column is left out")
     node.decisions = {
         "a": lambda form: replace(restricted(["n"])(form), causes=[left_out]),
         "other": refused,
@@ -76,8 +82,10 @@ def test_the_cause_that_decides_comes_first(made: Queue, node: FakeNode) -> None
 
 def test_the_table_of_a_run_says_which_ways_were_looked_at(made: Queue, node: FakeNode) -> None:
     ways = [
-        WayTried("dry_run", "refuse", causes=[TermForm("no_trials", message="trials are not wanted")]),
-        WayTried("staged", "execute", chosen=True),
+        ExecutionModePrediction(
+            "dry_run", "refuse", causes=[CodedReason("no_trials", message="trials are not wanted")]
+        ),
+        ExecutionModePrediction("staged", "execute", chosen=True),
     ]
     node.decisions["a"] = lambda form: replace(execute(form), ways=ways, way_reason="it goes")
     run = submitted(made, "a")
@@ -165,7 +173,7 @@ def test_limits_of_the_instance_do_not_release_what_is_held(
 def test_a_held_run_tells_needs_that_change_and_is_released_by_itself(made: Queue, node: FakeNode) -> None:
     node.decisions["a"] = deferred
     run = submitted(made, "a")
-    node.decisions["a"] = lambda form: replace(deferred(form), needs=[TermForm("tier", message="tier 1")])
+    node.decisions["a"] = lambda form: replace(deferred(form), needs=[CodedReason("tier", message="tier 1")])
     made.turn()
     assert made.tags(run)["needs"] == "tier 1"
     node.decisions["a"] = execute
@@ -328,7 +336,7 @@ def test_definitions_governed_in_two_ways_ask_at_their_steps(tmp_path: Path, nod
 def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(made: Queue, node: FakeNode) -> None:
     run = made.submit("a")
 
-    def cancelled(form: StepForm) -> StepAnswer:
+    def cancelled(form: StepRequest) -> StepResponse:
         made.instance.report_run_canceled(made.run(run))
         return execute(form)
 
@@ -341,7 +349,7 @@ def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(made: Qu
 def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(made: Queue, node: FakeNode) -> None:
     run = made.submit("a")
 
-    def overtaken(form: StepForm) -> StepAnswer:
+    def overtaken(form: StepRequest) -> StepResponse:
         made.instance.add_run_tags(run, {"comity/launch": "deciding 0123456789abcdef"})
         return execute(form)
 

@@ -14,7 +14,7 @@ import pytest
 
 from comity.dagster_bridge.launch.coordinator import GovernedRunCoordinator
 from comity.dagster_bridge.launch.run_tags_and_log import HELD_SINCE_TAG
-from comity.node.client import RunStanding, StepAnswer, StepForm, TermForm
+from comity.node.client import CodedReason, HeldRunStatus, StepRequest, StepResponse
 from comity.node.launching.ticket_tags import PART_CHARACTERS, TICKET_TAG, ticket_in, ticket_tags
 from fake_node import FakeNode, deferred, execute, fake_home, refused
 from launching import launching
@@ -26,10 +26,10 @@ NOISE = random.Random(1)
 """PostgreSQL compresses long tags, so only noise is as long as it looks."""
 
 
-def waits(form: StepForm) -> StepAnswer:
+def waits(form: StepRequest) -> StepResponse:
     """Held with a long reason, in an alphabet of three bytes a letter."""
     reason = "".join(chr(NOISE.randrange(0x4E00, 0x9FA5)) for _ in range(1_000))
-    return replace(deferred(form), needs=[TermForm("approval", message=reason)])
+    return replace(deferred(form), needs=[CodedReason("approval", message=reason)])
 
 
 def test_a_short_ticket_leaves_nothing_of_a_longer_one() -> None:
@@ -39,7 +39,7 @@ def test_a_short_ticket_leaves_nothing_of_a_longer_one() -> None:
         run = instance.add_run(dg.DagsterRun("job", tags=tags))
         coordinator = GovernedRunCoordinator()
         coordinator.register_instance(instance)
-        signed = RunStanding(run.run_id, "decided", ticket=base64.b64encode(short).decode())
+        signed = HeldRunStatus(run.run_id, "decided", ticket=base64.b64encode(short).decode())
         coordinator._look_at(launcher, run, signed, 2.0)
         assert ticket_in(instance.get_run_by_id(run.run_id).tags) == signed.ticket
 
@@ -64,7 +64,7 @@ def test_long_tickets_and_reasons_fit_into_postgresql(tmp_path: Path) -> None:
         assert made.tags(waiting)["needs"].endswith("...")
         # Somebody signs a short ticket for a run that had a long one.
         short = base64.b64encode(b"short").decode()
-        signed = RunStanding(waiting, "decided", ticket=short)
+        signed = HeldRunStatus(waiting, "decided", ticket=short)
         made.coordinator._look_at(made.launcher, made.run(waiting), signed, time.time())
         assert ticket_in(made.run(waiting).tags) == short
         # The part of the run that is permitted takes the ticket along.

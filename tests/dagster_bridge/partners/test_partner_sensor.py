@@ -17,14 +17,14 @@ from dagster_shared.serdes import serialize_value
 from comity.dagster_bridge import partner_sensor
 from comity.dagster_bridge.partners.sensor import REQUESTS_MAX, _cursor, _met, _request
 from comity.node.client import NodeClient
-from comity.node.client.step_schemas import GovernanceForm, PartnerAsset
+from comity.node.client.step_schemas import GovernanceSummary, PartnerAsset
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
 from fake_node import FakeNode
 
 NORTH, SOUTH = "clinic-north.example/released", "clinic-south.example/released"
 NOISE = random.Random(1)
-STATE = GovernanceForm(tier=1, realm="production", owners=[], purpose="care", weight=0)
+STATE = GovernanceSummary(tier=1, realm="production", owners=[], purpose="care", weight=0)
 
 
 @dg.asset

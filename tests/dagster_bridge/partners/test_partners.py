@@ -12,7 +12,7 @@ import pytest
 import dagster_runs
 from comity.dagster_bridge import Requester, TicketFacts, govern, partner_assets
 from comity.node.client import NodeClient, NodeNotRunningError
-from comity.node.client.step_schemas import GovernanceForm, PartnerAsset, ReadForm, TermForm
+from comity.node.client.step_schemas import CodedReason, GovernanceSummary, PartnerAsset, ReadRequest
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
 from comity.steps.storage.exchange.bucket import BucketExchange
@@ -36,14 +36,14 @@ def published(partition: str = "", generation: int = 3) -> PartnerAsset:
         columns=["time", "sex"],
         generation=generation,
         made_at=1_800_000_000 + generation,
-        governance=GovernanceForm(
+        governance=GovernanceSummary(
             tier=1,
             realm="production",
             owners=["clinic-south.example"],
             purpose="survival_study",
             weight=700_000,
             data_classes=["health/released"],
-            restrictions=[TermForm("min_group_rows", {"column": "inst", "rows": 5})],
+            restrictions=[CodedReason("min_group_rows", {"column": "inst", "rows": 5})],
         ),
     )
 
@@ -137,7 +137,7 @@ def test_published_partitions_that_the_node_does_not_know_are_shown_to_it(
     node.governs("*/released")
     row = replace(published("2024-01/02"), asset="clinic-south.example/by/day")
 
-    def learn(form: ReadForm) -> None:
+    def learn(form: ReadRequest) -> None:
         node.published = [row, replace(row, partition="2024-01/03")]
 
     node.on_read = learn

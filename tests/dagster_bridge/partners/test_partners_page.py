@@ -14,8 +14,8 @@ import trio
 
 from api_calls import equip, released
 from comity.dagster_bridge import govern, partner_sensor
-from comity.node.node_dir.wildcard_copies import Note
-from comity.protocol.bodies.execution import Actuation
+from comity.node.node_dir.wildcard_copies import WildcardCopy
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import decode_record
@@ -103,7 +103,7 @@ async def test_a_copy_names_nothing_of_the_data_behind_it(place: Path) -> None:
         await equip(houses[NORTH])
         sidecar = b64decode(await released(houses[NORTH]))
     records = [decode_record(each) for each in decode_sidecar(sidecar).records]
-    actuations = [body for each in records if isinstance(body := decode_body(each), Actuation)]
+    actuations = [body for each in records if isinstance(body := decode_body(each), MaterializationRecord)]
     assert [each.asset for each in actuations] == [f"{NORTH}/released"]
     assert len(actuations[0].inputs) == 1
     assert b"patients" not in sidecar
@@ -114,5 +114,5 @@ def test_a_store_is_not_taken_for_a_folder_that_was_removed(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("s3:/study").mkdir(parents=True)
-    note = Note("a", "*", "s3://study/a", "s3://study", ())
+    note = WildcardCopy("a", "*", "s3://study/a", "s3://study", ())
     assert not note.removed

@@ -11,9 +11,9 @@ from comity.dagster_bridge.adoption import adopt
 from comity.dagster_bridge.projects.agent_reads import ProjectSource
 from comity.dagster_bridge.projects.loading import definitions_in
 from comity.dagster_bridge.projects.program import governed_project
-from comity.node.client import ReadForm
-from comity.node.client.runner_pipe import Opened
-from comity.steps.agent_queries.sources import WantedPartition, sources_at
+from comity.node.client import ReadRequest
+from comity.node.client.runner_pipe import ExtractTableSpec
+from comity.steps.agent_queries.sources import PartitionLookup, sources_at
 from dagster_runs import failure
 from studies import NORTH
 from warehouse_clinic import PATIENTS, running_clinic
@@ -130,11 +130,11 @@ def test_steps_and_agents_read_what_was_recorded(project):
 
     def read(source, path, partition=""):
         def check(digest, size):
-            return node.bridge.read(ReadForm("", path, digest, size, partition))
+            return node.bridge.read(ReadRequest("", path, digest, size, partition))
 
         rows = source.read(
-            WantedPartition(
-                Opened(f"{NORTH}/{path}", path, True, [partition], []), partition, "staged", check
+            PartitionLookup(
+                ExtractTableSpec(f"{NORTH}/{path}", path, True, [partition], []), partition, "staged", check
             )
         )
         return rows and rows.num_rows

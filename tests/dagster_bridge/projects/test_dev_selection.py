@@ -3,7 +3,7 @@
 import dagster as dg
 import pytest
 
-from comity.dagster_bridge.projects.selection import Part, ProjectError, part_of
+from comity.dagster_bridge.projects.selection import ProjectError, SelectedJob, part_of
 
 
 class Wanted(dg.Config):
@@ -75,7 +75,7 @@ def project() -> dg.Definitions:
     )
 
 
-def part(project: dg.Definitions, select: str, partition: str = "") -> Part:
+def part(project: dg.Definitions, select: str, partition: str = "") -> SelectedJob:
     with dg.DagsterInstance.ephemeral() as instance:
         return part_of(project, select, partition, instance)
 

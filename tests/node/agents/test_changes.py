@@ -17,14 +17,14 @@ import trio
 
 from agents import RULES, Holder, agent, cells, officer, put, serving
 from comity.node.agents import tables as catalogue
-from comity.node.agents.call_queue import BURST_S, SHARE, Calls
-from comity.node.client import ActuationForm, OutputForm, StartForm
-from comity.node.client.agent_client import Cancel
+from comity.node.agents.call_queue import BURST_S, SHARE, AgentCallQueue
+from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
+from comity.node.client.agent_client import CancellationToken
 from comity.node.data_subjects.subject_client import send_index
-from comity.node.data_subjects.subject_index import Subjects
-from comity.node.node_dir.node_directory import Home
+from comity.node.data_subjects.subject_index import SubjectSet
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.agent_queries.project_loading import Project
+from comity.steps.agent_queries.project_loading import LazyProject
 from houses import environment
 from studies import Member, eventually, policy, studies
 
@@ -49,10 +49,12 @@ class Clinic:
     officer: Holder
 
     def withdraw(self, *ids: str) -> None:
-        answer, data = self.member.step([OutputForm("withdrawals", "", ["id"])]), " ".join(ids).encode()
-        start = self.member.bridge.start(StartForm(answer.intent, "withdrawals")).start
-        index = send_index(self.member.bridge, start, "", Subjects("id", frozenset(ids)))
-        form = ActuationForm(answer.intent, start, "withdrawals", sha256(data).hex(), len(data), "parquet")
+        answer, data = self.member.step([OutputSpec("withdrawals", "", ["id"])]), " ".join(ids).encode()
+        start = self.member.bridge.start(StartRequest(answer.intent, "withdrawals")).start
+        index = send_index(self.member.bridge, start, "", SubjectSet("id", frozenset(ids)))
+        form = MaterializationRequest(
+            answer.intent, start, "withdrawals", sha256(data).hex(), len(data), "parquet"
+        )
         self.member.bridge.actuate(replace(form, rows=len(ids), columns=["id"], subjects=index))
 
     def deferred(self, tool: str, **arguments: str) -> tuple[str, str]:
@@ -96,7 +98,7 @@ def test_a_withdrawal_reaches_a_working_agent(clinic: Clinic) -> None:
 
 def test_a_withdrawal_reaches_a_query_that_waits_for_its_runner(clinic: Clinic) -> None:
     clinic.withdraw("p2")
-    cancel, intents = Cancel(), len(clinic.member.records("own", "intent"))
+    cancel, intents = CancellationToken(), len(clinic.member.records("own", "intent"))
     # The query takes about a second.
     slow = "SELECT id FROM stays, (SELECT sum(hash(range) % 7) AS n FROM range(60000000)) WHERE n > 0"
     with ThreadPoolExecutor() as pool:
@@ -123,7 +125,7 @@ def test_a_new_key_gives_new_pseudonyms(clinic: Clinic) -> None:
     put(clinic.member, "joined", {"id": ["p1"]})
     clinic.member.comity("key", "share", "study", "--out", clinic.member.home.parent / "key")
     before = clinic.agent.rows("FROM joined")
-    (place,) = Home(clinic.member.home).keys.glob("shared-*")
+    (place,) = NodeDirectory(clinic.member.home).keys.glob("shared-*")
     place.write_bytes(bytes(32))
     assert clinic.agent.rows("FROM joined") not in (before, [("p1",)])
     place.unlink()
@@ -143,7 +145,7 @@ def test_a_project_knows_when_its_code_has_changed(tmp_path: Path, monkeypatch: 
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "definitions.py").write_text("import changing_part\nraise ValueError('broken')\n")
     (tmp_path / "changing_part.py").write_text("")
-    project = Project(tmp_path / "definitions.py")
+    project = LazyProject(tmp_path / "definitions.py")
     with pytest.raises(Exception, match="broken"):
         project.read(None)
     del sys.modules["changing_part"]
@@ -173,7 +175,7 @@ def test_lineage_names_only_what_was_delegated(clinic: Clinic) -> None:
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("tool", "more"), [("query", {}), ("make", {"asset": "drafts/endless"})])
 def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str]) -> None:
-    cancel, permits = Cancel(), len(clinic.member.records("own", "start"))
+    cancel, permits = CancellationToken(), len(clinic.member.records("own", "start"))
     with ThreadPoolExecutor() as pool:
         pool.submit(clinic.agent.caller.call, tool, {"sql": ENDLESS, **more}, cancel)
         clinic.until_called(tool)
@@ -224,7 +226,7 @@ def test_the_server_ends_with_its_input_and_its_wait_makes_nothing(clinic: Clini
 
 
 async def test_uncounted_calls_get_a_share_of_the_thread(autojump_clock: object) -> None:
-    calls, used = Calls(), {"looping": 0, "counted": 0}
+    calls, used = AgentCallQueue(), {"looping": 0, "counted": 0}
 
     async def loop(name: str) -> None:
         while True:

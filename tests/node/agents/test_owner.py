@@ -11,7 +11,7 @@ import pytest
 
 from agents import PATIENTS, POLICY, RULES, Holder, agent, officer, put, serving
 from comity.node.client import NodeError
-from comity.protocol.decision_inputs.extracts import Statement
+from comity.protocol.decision_inputs.extracts import SqlStatement
 from comity.protocol.serialization.toml_values import date_of
 from studies import Member, Studies, eventually, policy, studies
 
@@ -192,7 +192,7 @@ def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch:
     said, shown = at_partner(sql)
     assert shown["statement"]["text"] == sql
     with monkeypatch.context() as lying:
-        other = Statement(bytes.fromhex(shown["statement"]["salt"]), "SELECT 1")
+        other = SqlStatement(bytes.fromhex(shown["statement"]["salt"]), "SELECT 1")
         lying.setattr("comity.node.core.peer_requests.statement_for_peer", lambda *_: other)
         assert "statement" not in clinic.institute.comity("intent", "show", shown["intent"])
     approver.approve(shown["intent"])

@@ -12,18 +12,18 @@ import pyarrow as pa
 import pytest
 
 from agents import Holder, agent, serving
-from comity.node.client import NodeError, OutputForm
+from comity.node.client import NodeError, OutputSpec
 from comity.node.data_subjects.subject_client import permit_values
 from comity.node.node_dir.data_keys import derived_key, shared_key, shared_place
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.steps.lifecycle.errors import StepError
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.starts import begin_work
-from comity.steps.lifecycle.step_lifecycle import Course
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.formats import UnwritableError
 from patient_values import pseudonym
 from studies import Member, policy, studies
@@ -68,13 +68,13 @@ def made(
     **changes: Any,
 ) -> dict[str, list[Any]]:
     """Make a version under its permit, as an IO manager does. Returns its columns."""
-    form = member.form([OutputForm(asset, columns=list(columns))], *inputs, **changes)
-    client = PatientClient(member.bridge, 0.0, say=say)
+    form = member.form([OutputSpec(asset, columns=list(columns))], *inputs, **changes)
+    client = RetryingClient(member.bridge, 0.0, say=say)
     answer = client.submit_step(form)
-    course = Course(client, form, answer)
+    course = StepLifecycle(client, form, answer)
     course.start(answer.outputs, has_read=False)
     store = Files(member.home / ("previews" if "credential" in changes else "data"), versions=0)
-    tables = {Slot(tuple(asset.split("/"))): pa.table(columns)}
+    tables = {AssetPartition(tuple(asset.split("/"))): pa.table(columns)}
     with closing(StagedOutput(course, store, tables, lambda _: DeclaredColumns(subject=subject))) as output:
         (version,) = output.write()
     return version.restricted.table.to_pydict()
@@ -131,7 +131,7 @@ def asking(shared: tuple[Member, Holder]) -> Holder:
 @pytest.mark.slow
 def test_pseudonyms_are_not_replaced_again(clinic: Member, asking: Holder) -> None:
     first = made(clinic, "hidden/a", PATIENTS)
-    assert first["id"][0] == pseudonym(derived_key(Home(clinic.home), "pseudonym study"), 11)
+    assert first["id"][0] == pseudonym(derived_key(NodeDirectory(clinic.home), "pseudonym study"), 11)
     made(clinic, "scores", {"pid": first["id"]}, "hidden/a")
     assert made(clinic, "hidden/b", {"id": [*first["id"][:2], "13"]}, "scores")["id"] == first["id"]
     joined = "SELECT count(*) FROM hidden.a a JOIN scores ON pid = a.id JOIN hidden.b b ON pid = b.id"
@@ -244,7 +244,7 @@ def test_pseudonyms_of_two_keys_are_never_joined_silently(clinic: Member, asking
         asking, "FROM hidden.old, hidden.twice"
     )
     made(clinic, "renamed", {"pid": old["id"]}, "hidden/old")
-    Home(clinic.home).data_secret.rename(clinic.home / "old.secret")
+    NodeDirectory(clinic.home).data_secret.rename(clinic.home / "old.secret")
     made(clinic, "hidden/new", PATIENTS)
     assert "materialize hidden/old again" in error(asking, "FROM hidden.old")
     assert "materialize hidden/old again" in refusal(clinic, "hidden/later", old, "hidden/old")
@@ -262,7 +262,7 @@ def test_a_shared_key_serves_one_coalition() -> None:
             here.found(
                 name, [clinic, north], policy({f"*/{name}/**": "common"}), rule("common", OBLIGED["common"])
             )
-        handed, home = here.place / "study.key", Home(clinic.home)
+        handed, home = here.place / "study.key", NodeDirectory(clinic.home)
         assert "--coalition" in clinic.says("key", "share", "study", "--out", handed, status=2)
         clinic.comity("key", "share", "study", "--out", handed, "--coalition", "a")
         north.comity("key", "take", handed, "--coalition", "a")
@@ -304,7 +304,7 @@ def test_an_expired_permit_gives_a_key_only_to_work_that_goes_on(monkeypatch: py
     with studies() as here:
         clinic = here.member("clinic.example")
         here.found("own", [clinic], POLICY, RULES)
-        client, forms = PatientClient(clinic.bridge, 0.0), [clinic.form(f"hidden/{name}") for name in "ab"]
+        client, forms = RetryingClient(clinic.bridge, 0.0), [clinic.form(f"hidden/{name}") for name in "ab"]
         begun, late = map(client.submit_step, forms)
         begin_work(client, forms[0], begun, begun.outputs, reads=False)
         clock, ahead = time.time_ns, (late.expires + 1) * 10**9 - time.time_ns()

@@ -14,9 +14,9 @@ import pytest
 
 from agents import INSTRUCTION, PATIENTS, POLICY, RULES, Holder, agent, cells, officer, put, serving
 from comity.node.agents import tables as catalogue
-from comity.node.client import NodeError, OutputForm
+from comity.node.client import NodeError, OutputSpec
 from comity.node.client.agent_client import AgentClient
-from comity.node.client.agent_schemas import AgentForm
+from comity.node.client.agent_schemas import ToolCallRequest
 from command_line import comity
 from studies import Member, Studies, studies
 
@@ -148,7 +148,7 @@ def test_all_assets_are_searched_once_for_a_statement(
 
 def test_why_tells_the_decision_on_the_newest_partition(clinic: Clinic) -> None:
     member, columns = clinic.member, {"a": ["age"], "b": ["age", "diagnosis"]}
-    answer = member.step([OutputForm("drafts/parts", *each) for each in columns.items()], "patients")
+    answer = member.step([OutputSpec("drafts/parts", *each) for each in columns.items()], "patients")
     member.work(replace(answer, outputs=[each for each in answer.outputs if each.partition == "b"]))
     said = clinic.agent.call("why", asset="drafts/parts")
     assert (said["outcome"], [each["code"] for each in said["because"]]) == ("restrict", ["diagnoses"])
@@ -353,7 +353,7 @@ def test_partitions_are_one_table(clinic: Clinic) -> None:
 def test_a_call_counts_only_with_its_own_ticket_and_once(clinic: Clinic) -> None:
     client, caller = AgentClient(clinic.member.bridge), clinic.agent.caller
     (credential,) = client.agent_credentials(caller.author.signer.public.value.hex())
-    form = AgentForm("query", {"sql": "SELECT 1"}, "once")
+    form = ToolCallRequest("query", {"sql": "SELECT 1"}, "once")
     form = replace(form, tickets=base64.b64encode(caller._ticket(credential, form.run())).decode())
     person = caller._ticket(credential | {"credential": clinic.officer.credential}, form.run())
     assert client.call_tool(form)["rows"] == [[1]]

@@ -18,43 +18,51 @@ import structlog
 import trio
 
 from api_calls import CODE, solo, step, submit
-from comity.node.api.access import BODY_BYTES_MAX, DRAINED_BYTES_MAX, ApiAccess, Message, Receive, Scope, Send
+from comity.node.api.access import (
+    BODY_BYTES_MAX,
+    DRAINED_BYTES_MAX,
+    AccessControlMiddleware,
+    Message,
+    Receive,
+    Scope,
+    Send,
+)
 from comity.node.client import (
-    ActuationForm,
-    CheckForm,
-    DiscardForm,
-    EndedRunForm,
-    LaunchedStep,
-    LaunchForm,
+    AbandonRunRequest,
+    CheckRequest,
+    CodedReason,
+    DiscardRequest,
+    InvalidTokenError,
+    LaunchRequest,
+    LaunchStepSpec,
+    MaterializationRequest,
     NodeClient,
-    OutputForm,
-    PublishedForm,
-    ReadForm,
-    RefusalForm,
-    ReleaseForm,
+    OutputSpec,
+    PublicationRequest,
+    ReadRequest,
+    RefusalRequest,
+    ReleaseRequest,
     RoleForbiddenError,
-    StandingsForm,
-    StartForm,
-    StepForm,
-    TermForm,
-    TokenWrongError,
-    VerificationForm,
-    WithdrawalForm,
+    RunStatusRequest,
+    StartRequest,
+    StepRequest,
+    VerificationRequest,
+    WithdrawalRequest,
 )
 from comity.node.client.governance_schemas import (
-    DecisionTrialForm,
-    DeclineForm,
-    DraftForm,
-    ProposalForm,
-    StepTrialForm,
+    DecisionTrialRequest,
+    DraftPolicies,
+    ProposalRequest,
+    ProposalWithdrawalRequest,
+    StepTrialRequest,
 )
-from comity.node.client.step_schemas import FailureForm
-from comity.node.node_dir.node_directory import Home
+from comity.node.client.step_schemas import FailureRequest
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry.log_lines import configure_log
 from houses import RunningHouse
 
 
-def raw(home: Home, request: bytes) -> tuple[int, dict[str, Any]]:
+def raw(home: NodeDirectory, request: bytes) -> tuple[int, dict[str, Any]]:
     """Send bytes to the socket, and read the status and the problem that come back."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(60)
@@ -77,7 +85,7 @@ def request(method: str, path: str, token: str = "", body: bytes = b"", *headers
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-def token_of(home: Home, role: str) -> str:
+def token_of(home: NodeDirectory, role: str) -> str:
     return home.token(role).read_text().strip()
 
 
@@ -197,33 +205,33 @@ OPERATOR += [("GET", f"/v1/{name}") for name in ("withheld", "offers", "question
 FORMS = {
     "/v1/steps": step("patients"),
     "/v1/explanations": step("patients"),
-    "/v1/reads": ReadForm("", "patients", CODE, 1),
-    "/v1/starts": StartForm(CODE, "patients"),
-    "/v1/publications": PublishedForm(CODE, "/exchange/a.csv", "/exchange"),
-    "/v1/refusals": RefusalForm("run-1", "patients", ["patients"], "refused"),
+    "/v1/reads": ReadRequest("", "patients", CODE, 1),
+    "/v1/starts": StartRequest(CODE, "patients"),
+    "/v1/publications": PublicationRequest(CODE, "/exchange/a.csv", "/exchange"),
+    "/v1/refusals": RefusalRequest("run-1", "patients", ["patients"], "refused"),
     "/v1/contact-columns": {"asset": "patients", "columns": {"x": "IBANs"}},
     "/v1/returned-columns": {"asset": "patients", "columns": ["x"]},
-    "/v1/failures": FailureForm(CODE, "run-1"),
-    "/v1/releases": ReleaseForm(CODE, "clinic-north.example"),
-    "/v1/discards": DiscardForm(CODE, CODE, "patients", CODE, 1, "text/csv", [TermForm("x")]),
-    "/v1/launches": LaunchForm(
-        "dagster", "run-1", "study", CODE, [LaunchedStep("x", [OutputForm("patients")])]
+    "/v1/failures": FailureRequest(CODE, "run-1"),
+    "/v1/releases": ReleaseRequest(CODE, "clinic-north.example"),
+    "/v1/discards": DiscardRequest(CODE, CODE, "patients", CODE, 1, "text/csv", [CodedReason("x")]),
+    "/v1/launches": LaunchRequest(
+        "dagster", "run-1", "study", CODE, [LaunchStepSpec("x", [OutputSpec("patients")])]
     ),
-    "/v1/launches/standings": StandingsForm(["run-1"]),
-    "/v1/launches/ended": EndedRunForm("run-1"),
-    "/v1/actuations": ActuationForm(CODE, CODE, "patients", CODE, 1, "text/csv"),
+    "/v1/launches/standings": RunStatusRequest(["run-1"]),
+    "/v1/launches/ended": AbandonRunRequest("run-1"),
+    "/v1/actuations": MaterializationRequest(CODE, CODE, "patients", CODE, 1, "text/csv"),
     "/v1/records": {"record": ""},
     "/v1/looks": {"record": ""},
-    "/v1/checks": CheckForm("patients", CODE, "rows_there", passed=True),
-    "/v1/verifications": VerificationForm("patients", "failed"),
-    "/v1/verifications/withdrawals": WithdrawalForm(CODE),
-    "/v1/intents/withdrawals": WithdrawalForm(CODE),
-    "/v1/proposals": ProposalForm(""),
-    "/v1/proposals/withdrawals": DeclineForm(CODE),
+    "/v1/checks": CheckRequest("patients", CODE, "rows_there", passed=True),
+    "/v1/verifications": VerificationRequest("patients", "failed"),
+    "/v1/verifications/withdrawals": WithdrawalRequest(CODE),
+    "/v1/intents/withdrawals": WithdrawalRequest(CODE),
+    "/v1/proposals": ProposalRequest(""),
+    "/v1/proposals/withdrawals": ProposalWithdrawalRequest(CODE),
     "/v1/invitations": {"key": CODE, "until": 0},
     "/v1/fetches": {"ids": []},
-    "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
-    "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),
+    "/v1/policy-trials/explanations": StepTrialRequest(DraftPolicies([]), step("patients")),
+    "/v1/policy-trials/decisions": DecisionTrialRequest(DraftPolicies([])),
 }
 
 
@@ -261,7 +269,7 @@ async def test_a_token_is_sent_as_a_bearer_token(house: RunningHouse) -> None:
 @pytest.mark.slow
 async def test_the_client_tells_a_wrong_token_from_a_wrong_role(house: RunningHouse) -> None:
     stranger = NodeClient(house.home.socket, "x" * 43)
-    with pytest.raises(TokenWrongError):
+    with pytest.raises(InvalidTokenError):
         await trio.to_thread.run_sync(stranger.status)
     with pytest.raises(RoleForbiddenError):
         await house.ask(lambda client: client.status(), "bridge")
@@ -331,7 +339,7 @@ async def test_an_endless_body_is_given_up(autojump_clock: trio.testing.MockCloc
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
         raise AssertionError("it reached the application")
 
-    keeper = ApiAccess(application, {"bridge": b"t" * 43})
+    keeper = AccessControlMiddleware(application, {"bridge": b"t" * 43})
     headers = [(b"authorization", b"Bearer " + b"t" * 43)]
     scope = {"type": "http", "method": "POST", "path": "/v1/steps", "headers": headers}
     for receive in (endless, silent):
@@ -389,7 +397,7 @@ async def test_the_document_describes_every_route_and_form(house: RunningHouse) 
     forms = document["components"]["schemas"]
     assert "base64" in forms["StepForm"]["properties"]["ticket"]["description"]
     assert {"StepForm", "StepAnswer", "ReadForm", "ActuationForm", "ExplainAnswer", "Problem"} <= set(forms)
-    assert set(forms["StepForm"]["properties"]) == {f.name for f in dataclasses.fields(StepForm)}
+    assert set(forms["StepForm"]["properties"]) == {f.name for f in dataclasses.fields(StepRequest)}
 
 
 @pytest.mark.slow

@@ -14,11 +14,11 @@ from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import parse_roots
 from comity.node.client import (
-    FormInvalidError,
-    InputForm,
+    InputSpec,
+    InvalidRequestError,
     NotPermittedError,
-    ReadForm,
-    StartForm,
+    ReadRequest,
+    StartRequest,
 )
 from comity.node.node_dir.keystore import companion, create_key
 from comity.node.signing.context import now
@@ -40,9 +40,9 @@ async def test_a_step_from_intent_to_lineage(house: RunningHouse) -> None:
     assert again.intent == answer.intent
     sidecar = await make(house, answer, b"content")
     with pytest.raises(NotPermittedError) as excinfo:
-        await house.ask(lambda client: client.start(StartForm(answer.intent, "plain/a")))
+        await house.ask(lambda client: client.start(StartRequest(answer.intent, "plain/a")))
     assert excinfo.value.code == "permit_used"
-    true = ReadForm("", "plain/a", sha256(b"content").hex(), 7, sidecar=sidecar)
+    true = ReadRequest("", "plain/a", sha256(b"content").hex(), 7, sidecar=sidecar)
     assert (await house.ask(lambda client: client.read(true))).admitted
     changed = dataclasses.replace(true, digest=sha256(b"kontent").hex())
     said = await house.ask(lambda client: client.read(changed))
@@ -86,7 +86,7 @@ async def test_restriction_is_said_in_words(house: RunningHouse) -> None:
 async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path) -> None:
     homes = found(place, SOLO)
     async with inhabited(homes) as houses:
-        with pytest.raises(FormInvalidError) as excinfo:
+        with pytest.raises(InvalidRequestError) as excinfo:
             await submit(houses[NORTH], step("plain/a"))
         assert excinfo.value.code == "credential_missing"
         assert "comity credential issue" in excinfo.value.hint
@@ -171,7 +171,7 @@ async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) 
         assert (await south.ask(lambda client: client.explain(unseen))).causes[
             0
         ].code == "input_without_lineage"
-        brought = InputForm(f"{NORTH}/released", sidecar=sidecars[NORTH])
+        brought = InputSpec(f"{NORTH}/released", sidecar=sidecars[NORTH])
         known = dataclasses.replace(unseen, inputs=[brought])
         explained = await south.ask(lambda client: client.explain(known))
         assert explained.causes[0].code != "input_without_lineage"

@@ -13,7 +13,7 @@ import trio
 
 from api_calls import approver, equip, make, solo, step, submit, submit_record
 from comity.attestation.state_machines.releases import agreement
-from comity.node.client import FormInvalidError, NodeClient, NotFoundError, ReleaseAnswer, ReleaseForm
+from comity.node.client import InvalidRequestError, NodeClient, NotFoundError, ReleaseRequest, ReleaseResponse
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.epoch_view import governance_of
 from comity.node.signing.context import now
@@ -33,8 +33,8 @@ async def version(house: RunningHouse, output: str, *inputs: str) -> str:
     return decode_sidecar(b64decode(sidecar)).actuation.hex()
 
 
-async def asked(house: RunningHouse, made: str, member: str = NORTH, **how: Any) -> ReleaseAnswer:
-    return await house.ask(partial(NodeClient.releasable, form=ReleaseForm(made, member, **how)))
+async def asked(house: RunningHouse, made: str, member: str = NORTH, **how: Any) -> ReleaseResponse:
+    return await house.ask(partial(NodeClient.releasable, form=ReleaseRequest(made, member, **how)))
 
 
 @pytest.mark.slow
@@ -48,7 +48,7 @@ async def test_the_node_answers_by_the_policy_in_force(place: Path) -> None:
         answer = await asked(house, versions[1])
         assert (answer.allowed, answer.withheld) == (False, ["health"])
         assert "the policy does not release data classified as health to" in answer.causes[0].message
-        with pytest.raises(FormInvalidError, match="not a member"):
+        with pytest.raises(InvalidRequestError, match="not a member"):
             await asked(house, versions[0], "clinic-nort.example")
         with pytest.raises(NotFoundError):
             await asked(house, "0" * 64)

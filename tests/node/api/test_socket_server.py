@@ -18,7 +18,7 @@ import trio.testing
 from comity.node.api import http_server
 from comity.node.api.access import Message, Receive, Scope, Send
 from comity.node.api.http_server import ANSWER_S, KEEP_ALIVE_S, PIECE_BYTES, open_socket, serve
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 
 MOST = 8
 LONG = 2**22
@@ -238,7 +238,7 @@ def upgrade(token: str) -> bytes:
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def sent(home: Home, data: bytes) -> tuple[int, dict[str, Any]]:
+def sent(home: NodeDirectory, data: bytes) -> tuple[int, dict[str, Any]]:
     with ExitStack() as stack:
         connection = stack.enter_context(socket.socket(socket.AF_UNIX))
         connection.settimeout(10)

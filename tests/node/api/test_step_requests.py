@@ -11,11 +11,11 @@ import trio
 from comity.node.api.step_requests import (
     HEAD_KNOWN_S,
     HEAD_UNKNOWN_S,
-    InputSlot,
+    InputPartition,
     fetch_heads,
     prepare,
 )
-from comity.node.client.step_schemas import InputForm, OutputForm, StepForm
+from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from memory_network import MemoryNetwork
 from nodes import RunningNode, TrioClock
@@ -38,7 +38,7 @@ class Partners:
 async def test_a_writer_that_does_not_answer_is_waited_for_once(autojump_clock: object) -> None:
     partners: Any = Partners(NORTH)
     slots = [
-        InputSlot(f"{member}/released", str(day), PRODUCTION, known=member == SOUTH)
+        InputPartition(f"{member}/released", str(day), PRODUCTION, known=member == SOUTH)
         for member in (NORTH, SOUTH)
         for day in range(400)
     ]
@@ -58,10 +58,10 @@ async def test_steps_that_read_the_same_ask_for_it_once(
     node.core.drain()
     monkeypatch.setattr(node.service, "fetch_head", partners.fetch_head)
 
-    def form(number: int) -> StepForm:
-        read = [InputForm(f"{NORTH}/released"), InputForm(f"{SOUTH}/released", f"day-{number % 2}")]
-        made = [OutputForm(f"plain/{number}")]
-        return StepForm("dagster", "run-1", f"s{number}", "job", sha256(b"code").hex(), made, read)
+    def form(number: int) -> StepRequest:
+        read = [InputSpec(f"{NORTH}/released"), InputSpec(f"{SOUTH}/released", f"day-{number % 2}")]
+        made = [OutputSpec(f"plain/{number}")]
+        return StepRequest("dagster", "run-1", f"s{number}", "job", sha256(b"code").hex(), made, read)
 
     await prepare(node.service, *map(form, range(40)))
     assert sorted(partners.asked) == [

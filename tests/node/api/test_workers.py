@@ -18,37 +18,37 @@ import trio
 from api_calls import CODE, equip, make, step, submit
 from comity.node.api import bridge_routes, launch_routes
 from comity.node.client import (
-    ActuationForm,
-    CheckForm,
-    DiscardForm,
-    EndedRunForm,
-    LaunchedStep,
-    LaunchForm,
+    AbandonRunRequest,
+    CheckRequest,
+    CodedReason,
+    DiscardRequest,
+    InvalidTokenError,
+    LaunchRequest,
+    LaunchStepSpec,
+    MaterializationRequest,
     NodeCertificateError,
     NodeClient,
     NodeError,
     NotPermittedError,
-    OutputForm,
-    PublishedForm,
-    ReadForm,
-    StandingsForm,
-    StartForm,
-    TermForm,
-    TokenWrongError,
+    OutputSpec,
+    PublicationRequest,
+    ReadRequest,
+    RunStatusRequest,
+    StartRequest,
     WorkerAccess,
     worker_access,
 )
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.export_schemas import ReturnedColumns
-from comity.node.client.governance_schemas import DeletionForm, ReleaseForm
-from comity.node.client.step_schemas import FailureForm, InputRead, RefusalForm
+from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
+from comity.node.client.step_schemas import FailureRequest, InputRead, RefusalRequest
 from comity.node.data_subjects.subject_client import permit_values
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_certificates import server_files, trusted_by_workers
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from command_line import comity
 from cutting_proxy import Cut, CuttingProxy
 from older_stores import sql
@@ -83,11 +83,11 @@ async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
         home = served.house.home.path
         assert [row["name"] for row in comity("worker", "list", "--home", home, "--json").json] == ["etl-1"]
         comity("worker", "revoke", "etl-1", "--home", home)
-        with pytest.raises(TokenWrongError, match="revoked"):
+        with pytest.raises(InvalidTokenError, match="revoked"):
             await ask(access, lambda client: client.step(answer.intent))
         # The same name is free again, and the old token stays unknown.
         await served.issue("etl-1", "plain/a")
-        with pytest.raises(TokenWrongError):
+        with pytest.raises(InvalidTokenError):
             await ask(access, lambda client: client.step(answer.intent))
 
 
@@ -98,7 +98,7 @@ async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pyt
         with monkeypatch.context() as earlier:
             earlier.setattr(time, "time", lambda: before)
             access = await served.issue("old", "**", days="1")
-        with pytest.raises(TokenWrongError, match="The token for the worker old expired on"):
+        with pytest.raises(InvalidTokenError, match="The token for the worker old expired on"):
             await ask(access, NodeClient.partner_assets)
 
 
@@ -114,7 +114,7 @@ async def test_every_spelling_of_the_certificate_is_understood_and_no_other_node
         file.write_text(pem)
         for ca in (access.ca, pem, pem.replace("\n", "\\n"), pem.replace("\n", " "), str(file)):
             assert await ask(replace(access, ca=ca), NodeClient.partner_assets) == []
-        elsewhere = Home(place / "elsewhere")
+        elsewhere = NodeDirectory(place / "elsewhere")
         elsewhere.create()
         other = trusted_by_workers(elsewhere, read_config(served.house.home.config), int(time.time()))
         with pytest.raises(NodeCertificateError, match="Cannot verify the node's certificate"):
@@ -133,31 +133,33 @@ PLAIN_B = f"{NORTH}/plain/b"
 def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[NodeClient], object]]:
     """For each route a request of a worker that is about another asset than its own."""
     digest = sha256(b"b").hex()
-    cause = [TermForm("row_count_wrong")]
-    launch = LaunchForm("dagster", "run-9", "study", CODE, [LaunchedStep("plain/b", [OutputForm("plain/b")])])
+    cause = [CodedReason("row_count_wrong")]
+    launch = LaunchRequest(
+        "dagster", "run-9", "study", CODE, [LaunchStepSpec("plain/b", [OutputSpec("plain/b")])]
+    )
     return {
         "/v1/steps": lambda its: its.submit_step(step("plain/b")),
         "/v1/steps/{intent}": lambda its: its.step(intent),
         "/v1/explanations": lambda its: its.explain(step("plain/b")),
-        "/v1/reads": lambda its: its.read(ReadForm("", "plain/b", digest, 1)),
-        "/v1/starts": lambda its: its.start(StartForm(intent, "plain/b")),
+        "/v1/reads": lambda its: its.read(ReadRequest("", "plain/b", digest, 1)),
+        "/v1/starts": lambda its: its.start(StartRequest(intent, "plain/b")),
         "/v1/actuations": lambda its: its.actuate(
-            ActuationForm(intent, start, "plain/b", digest, 1, "text/csv")
+            MaterializationRequest(intent, start, "plain/b", digest, 1, "text/csv")
         ),
         "/v1/discards": lambda its: its.discard(
-            DiscardForm(intent, start, "plain/b", digest, 1, "text/csv", cause)
+            DiscardRequest(intent, start, "plain/b", digest, 1, "text/csv", cause)
         ),
-        "/v1/checks": lambda its: its.check(CheckForm("plain/b", actuation, "rows", passed=False)),
+        "/v1/checks": lambda its: its.check(CheckRequest("plain/b", actuation, "rows", passed=False)),
         "/v1/refusals": lambda its: its.refused(
-            RefusalForm("run-1", "plain/b", ["plain/b"], "said by nobody")
+            RefusalRequest("run-1", "plain/b", ["plain/b"], "said by nobody")
         ),
         "/v1/steps/{intent}/columns": lambda its: its.compared_columns(intent),
         "/v1/contact-columns": lambda its: its.contact_columns(ContactColumns("plain/b", {})),
         "/v1/returned-columns": lambda its: its.returned_columns(ReturnedColumns("plain/b", [])),
-        "/v1/failures": lambda its: its.failed(FailureForm(intent, "run-1")),
-        "/v1/publications": lambda its: its.published(PublishedForm(actuation, "/copy", "/exchange")),
-        "/v1/releases": lambda its: its.releasable(ReleaseForm(actuation, NORTH)),
-        "/v1/deletions": lambda its: its.deleted(DeletionForm(actuation, "exchange", 1)),
+        "/v1/failures": lambda its: its.failed(FailureRequest(intent, "run-1")),
+        "/v1/publications": lambda its: its.published(PublicationRequest(actuation, "/copy", "/exchange")),
+        "/v1/releases": lambda its: its.releasable(ReleaseRequest(actuation, NORTH)),
+        "/v1/deletions": lambda its: its.deleted(DeletionRequest(actuation, "exchange", 1)),
         "/v1/launches": lambda its: its.launch(launch),
         "/v1/values": lambda its: permit_values(its, intent),
     }
@@ -178,7 +180,7 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
     async with serving(place) as served:
         answer = await submit(served.house, step("plain/b"))
         access = await served.issue("etl", "plain/a")
-        started = await served.house.ask(lambda its: its.start(StartForm(answer.intent, "plain/b")))
+        started = await served.house.ask(lambda its: its.start(StartRequest(answer.intent, "plain/b")))
         made = await submit(served.house, step("plain/b", run="run-2"))
         await make(served.house, made, b"b")
         lineage: Any = await served.house.ask(lambda its: its.lineage("plain/b"), "reader")
@@ -194,9 +196,9 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
             )
             assert "comity worker issue" in raised.value.hint
         with pytest.raises(NotPermittedError, match="Only the operator"):
-            await ask(access, lambda its: its.deleted(DeletionForm(lineage["target"], "store", 1)))
+            await ask(access, lambda its: its.deleted(DeletionRequest(lineage["target"], "store", 1)))
         # Nor does it learn what was withheld from a version that it has not read.
-        failed = RefusalForm("run-1", "x", ["plain/a"], "failed", inputs=[InputRead(lineage["target"])])
+        failed = RefusalRequest("run-1", "x", ["plain/a"], "failed", inputs=[InputRead(lineage["target"])])
         with pytest.raises(NotPermittedError, match=PLAIN_B):
             await ask(access, lambda its: its.refused(failed))
         # An intent of its own does not open those of others, and no policy covers the scratch.
@@ -207,9 +209,9 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
 async def test_a_worker_knows_the_held_runs_of_its_own_assets_alone(place: Path) -> None:
     async with serving(place) as served:
 
-        def launch(run: str, asset: str) -> LaunchForm:
-            steps = [LaunchedStep(asset, [OutputForm(asset, media_type="text/csv")])]
-            return LaunchForm("dagster", run, "study", CODE, steps, holds=True)
+        def launch(run: str, asset: str) -> LaunchRequest:
+            steps = [LaunchStepSpec(asset, [OutputSpec(asset, media_type="text/csv")])]
+            return LaunchRequest("dagster", run, "study", CODE, steps, holds=True)
 
         # The approval of a person is missing.
         assert (await served.house.ask(lambda its: its.launch(launch("run-1", "pooled")))).steps[
@@ -218,12 +220,12 @@ async def test_a_worker_knows_the_held_runs_of_its_own_assets_alone(place: Path)
         own, other = await served.issue("own", "pooled"), await served.issue("other", "plain/a")
         assert await ask(own, lambda its: its.held_runs()) == ["run-1"]
         assert await ask(other, lambda its: its.held_runs()) == []
-        asked = StandingsForm(["run-1"])
+        asked = RunStatusRequest(["run-1"])
         assert [each.standing for each in await ask(own, lambda its: its.standings(asked))] == ["waits"]
         assert [each.standing for each in await ask(other, lambda its: its.standings(asked))] == ["unknown"]
         with pytest.raises(NotPermittedError, match="does not cover"):
-            await ask(other, lambda its: its.end_run(EndedRunForm("run-1")))
-        assert len((await ask(own, lambda its: its.end_run(EndedRunForm("run-1")))).withdrawn) == 1
+            await ask(other, lambda its: its.end_run(AbandonRunRequest("run-1")))
+        assert len((await ask(own, lambda its: its.end_run(AbandonRunRequest("run-1")))).withdrawn) == 1
 
 
 async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> None:
@@ -251,7 +253,7 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
     async with serving(place) as served:
         proxy = CuttingProxy(await served.issue("etl", "plain/**"), served.house.home)
         with proxy.running() as access:
-            client = PatientClient(NodeClient.of_worker(access), 20.0)
+            client = RetryingClient(NodeClient.of_worker(access), 20.0)
 
             async def twice(call: Callable[[NodeClient], T]) -> T:
                 """The answer after a cut, which is that of a request that nobody cuts."""
@@ -262,19 +264,19 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
                 return answer
 
             answer = await twice(lambda its: its.submit_step(step("plain/a")))
-            started = await twice(lambda its: its.start(StartForm(answer.intent, "plain/a")))
+            started = await twice(lambda its: its.start(StartRequest(answer.intent, "plain/a")))
             assert started.attempt == 1
-            digest, cause = sha256(b"a").hex(), [TermForm("row_count_wrong")]
+            digest, cause = sha256(b"a").hex(), [CodedReason("row_count_wrong")]
             common: Any = (answer.intent, started.start, "plain/a", digest, 1, "text/csv")
-            await twice(lambda its: its.discard(DiscardForm(*common, cause)))
-            second = await twice(lambda its: its.start(StartForm(answer.intent, "plain/a")))
+            await twice(lambda its: its.discard(DiscardRequest(*common, cause)))
+            second = await twice(lambda its: its.start(StartRequest(answer.intent, "plain/a")))
             assert second.attempt == 2
-            result = ActuationForm(answer.intent, second.start, *common[2:])
+            result = MaterializationRequest(answer.intent, second.start, *common[2:])
             made = await twice(lambda its: its.actuate(result))
             for passed in (True, False):
-                check = CheckForm("plain/a", made.actuation, "rows", passed=passed, severity="warn")
+                check = CheckRequest("plain/a", made.actuation, "rows", passed=passed, severity="warn")
                 await twice(lambda its, check=check: its.check(check))
-            refusal = RefusalForm("run-1", "plain/a", ["plain/a"], "refused here")
+            refusal = RefusalRequest("run-1", "plain/a", ["plain/a"], "refused here")
             await twice(lambda its: its.refused(refusal))
         kinds = ("intent", "start", "actuation", "verification", "observation")
         count = dict(sql(served.house.home.store, "SELECT kind, count(*) FROM records GROUP BY kind"))

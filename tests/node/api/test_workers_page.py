@@ -12,7 +12,7 @@ import trio
 
 from api_calls import step
 from audited import run
-from comity.node.client import NodeClient, TokenWrongError, worker_access
+from comity.node.client import InvalidTokenError, NodeClient, worker_access
 from comity.node.node_dir.config import Config
 from command_line import comity
 from machine_tools import ROOT
@@ -55,7 +55,7 @@ async def test_the_commands_of_the_page(place: Path, monkeypatch: pytest.MonkeyP
         assert answer.intent
         assert typed[-1] == "comity worker revoke etl-1"
         await run(served.house, *shlex.split(typed[-1])[1:])
-        with pytest.raises(TokenWrongError):
+        with pytest.raises(InvalidTokenError):
             await trio.to_thread.run_sync(client.partner_assets)
         said = await trio.to_thread.run_sync(lambda: comity("worker", "check", status=2))
         assert "The worker token is missing, invalid, or revoked" in said.errors

@@ -35,13 +35,13 @@ def reword_code(loader: SourceFileLoader, name: str) -> CodeType | None:
 
 def describe_all_terms() -> list[str]:
     """Return the sentence of each cause, need, and obligation in every frozen format."""
-    from comity.node.audit.past_governance import PastGovernance
+    from comity.node.audit.past_governance import GovernanceHistory
     from comity.node.messages.catalog import pages
     from comity.protocol.bodies.outcome import Cause, Need, Obligation
     from report_vectors import OF_FORMS
 
     return [
-        PastGovernance(lambda _: None, "", 0, names=False, form=form).sentence(b"", term)
+        GovernanceHistory(lambda _: None, "", 0, names=False, form=form).sentence(b"", term)
         for form in OF_FORMS
         for code, (page, *_) in pages().items()
         for values in [dict(page.example)]

@@ -12,7 +12,7 @@ import pytest
 from audited import rows_of, signed_again
 from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.attestation.logs.origins import signed_checkpoint
-from comity.attestation.logs.tree import GrowingTree, consistency_proof
+from comity.attestation.logs.tree import IncrementalMerkleTree, consistency_proof
 from comity.attestation.logs.witness import two_histories
 from comity.node.audit import report_context, row_writing
 from comity.node.core.control_records import write_control
@@ -273,8 +273,10 @@ def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Pa
         core = cores[copy.home]
         one, other = (signed_checkpoint(each, certificates(core)) for each in notes)
         ids, size = core.store.leaves(0, one.checkpoint.size), other.checkpoint.size
-        way = consistency_proof(size, len(ids), lambda first, end: GrowingTree(ids[first:end]).root())
-        proof = two_histories(other, one, way, GrowingTree(ids[:size]).root())
+        way = consistency_proof(
+            size, len(ids), lambda first, end: IncrementalMerkleTree(ids[first:end]).root()
+        )
+        proof = two_histories(other, one, way, IncrementalMerkleTree(ids[:size]).root())
         for body in (proof, msgspec.structs.replace(proof, records=(notes[0], notes[0]))):
             core.store.put([core.identity.author.write("misbehaviour", body, int(time.time()))])
     log = copy.audit()[1]["log"]

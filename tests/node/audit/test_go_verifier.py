@@ -15,7 +15,7 @@ import pytest
 from api_calls import make
 from audited import month
 from comity.attestation.logs.notes import (
-    Note,
+    SignedNote,
     checkpoint_of,
     from_base64,
     parse_note,
@@ -83,11 +83,11 @@ def forgeries(log):
     """Changes of a case, each with the problem that the verifier has to name."""
     note, leaves = parse_note(log["note"].encode()), log["leaves"]
     shorter = replace(checkpoint_of(note), size=len(leaves) - 1, root=rfc_root(leaves[:-1]))
-    notes = [Note(str(shorter), note.lines)]
+    notes = [SignedNote(str(shorter), note.lines)]
     for at, line in enumerate(note.lines):
         # The eighth byte of a cosignature is the last one of its time.
         others = ((), (replace(line, signature=flipped(line.signature, 7)),))
-        notes += (Note(note.text, (*note.lines[:at], *each, *note.lines[at + 1 :])) for each in others)
+        notes += (SignedNote(note.text, (*note.lines[:at], *each, *note.lines[at + 1 :])) for each in others)
     yield from (("signature", {"note": each.encoded().decode()}) for each in notes)
     for other in (leaves[:-1], leaves[1:], leaves[::-1], [flipped(leaves[0]), *leaves[1:]]):
         yield "root", {"leaves": other}

@@ -6,16 +6,16 @@ import time
 import pytest
 
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.logs.notes import Note, cosign, parse_note
+from comity.attestation.logs.notes import SignedNote, cosign, parse_note
 from comity.node.audit import report_context
 from comity.node.audit.log_writing import LogWriter
 from comity.node.core.control_records import controls
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode
 from comity.node.maintenance.pruning_plan import open_store, plan
 from comity.node.node_dir.keystore import load_seed
-from comity.node.node_dir.node_directory import NODE_KEY, Home
+from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
 from comity.node.offline_signing import prune_stopped, stopped_node
-from comity.node.store.scan import Scan
+from comity.node.store.scan import StoreScan
 from comity.protocol.serialization.toml_values import date_of
 from command_line import comity
 from older_stores import sql
@@ -53,7 +53,7 @@ def test_a_coalition_of_one_is_calm_and_a_key_counts_only_if_the_reader_names_it
         here.found("home", [north], AT_HOME)
         north.make("secret_patients_2")
         north.stop()
-        alone = Clinic(Home(north.home), here.place, None, "")
+        alone = Clinic(NodeDirectory(north.home), here.place, None, "")
         for is_cosigned in (False, True):
             folder, report = alone.audit()
             page = (folder / "report.html").read_text()
@@ -77,8 +77,8 @@ def test_a_pruning_leaves_the_rules_enforced():
         for _ in range(4):
             north.make("secret_patients_2")
         north.stop()
-        with open_store(Home(north.home).store) as store:
-            prune_stopped(Home(north.home), store, plan(store, int(time.time()) + 1))
+        with open_store(NodeDirectory(north.home).store) as store:
+            prune_stopped(NodeDirectory(north.home), store, plan(store, int(time.time()) + 1))
         north.comity("audit", "--out", here.place / "report")
         assert unmet(here.place / "report") == ["whole", "witnessed"]
 
@@ -117,10 +117,10 @@ def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, m
         load_seed(copy.home.key(NODE_KEY)),
     )
     dated = cosign(note, note.lines[1].name, SigningKey.from_seed(key), last - 86_400)
-    forged = Note(note.text, note.lines[:1]).with_lines(dated).encoded()
+    forged = SignedNote(note.text, note.lines[:1]).with_lines(dated).encoded()
     sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, ?, 1, 0, ?)", log["origin"], log["size"], forged)
     monkeypatch.setattr(LogWriter, "_range_of_headers", lambda *_: (log["size"], log["size"]))
-    monkeypatch.setattr(Scan, "matters", lambda _: ())
+    monkeypatch.setattr(StoreScan, "matters", lambda _: ())
     folder, report = copy.audit(*period)
     assert (report["rows"], unmet(folder)) == (0, ["witnessed"])
 
@@ -155,7 +155,7 @@ def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
     last = "SELECT max(position) FROM leaves JOIN records USING (id) WHERE kind = 'intent'"
     copy = clinic.copy(place, f"DELETE FROM leaves WHERE position >= ({last}); {UNSIGN}")
     copy.run()
-    monkeypatch.setattr("comity.node.audit.store_gaps.Coverage.add", lambda *_: None)
+    monkeypatch.setattr("comity.node.audit.store_gaps.StoreCoverage.add", lambda *_: None)
     folder, _ = copy.audit()
     monkeypatch.undo()
     assert "are missing from this log" in comity("verify", folder, "--require", "whole", status=1).output

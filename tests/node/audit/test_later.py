@@ -13,9 +13,9 @@ from api_calls import approver, equip, make, solo, step, submit
 from audited import asked_again, month, rows_of, run, signed_again, until
 from comity.node.audit import report_context, row_writing, rows_v1, statement
 from comity.node.audit.log_writing import LogWriter
-from comity.node.audit.rows import Row, in_words
-from comity.node.audit.rows_from_records import Matter
-from comity.node.client import OutputForm, VerificationForm
+from comity.node.audit.rows import ReportRow, in_words
+from comity.node.audit.rows_from_records import RowSource
+from comity.node.client import OutputSpec, VerificationRequest
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.serialization.toml_values import date_of
 from command_line import comity
@@ -57,7 +57,7 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
         house, key = houses[NORTH], place / "anna.pem"
         credential = await equip(house, subject="automation/dagster")
         officer = ("--key", key, "--credential", await approver(house, key, "data-protection-officer"))
-        outputs = [OutputForm("plain/a", columns=["name", "days"])]
+        outputs = [OutputSpec("plain/a", columns=["name", "days"])]
         form = step("plain/a", outputs=outputs, purpose="care", orchestrator="comity-exec")
         intent = (await submit(house, form)).intent
         await run(house, "approve", intent, *officer, "--yes", "--decline", "no legal basis", status=None)
@@ -96,7 +96,7 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     assert "the fields that format 1 requires" in comity("verify", relabelled, status=1).errors
     # The node writes the form of an earlier release.
     with monkeypatch.context() as patched:
-        patched.setattr(Matter, "rows", rows_v1.rows_of)
+        patched.setattr(RowSource, "rows", rows_v1.rows_of)
         patched.setattr(statement, "FORM", 1)
         patched.setattr(LogWriter, "write", lambda *_, **__: None)
         await run(house, "audit", "--out", place / "first")
@@ -183,7 +183,7 @@ async def test_an_approval_under_a_dropped_key_is_shown_as_void(place: Path) -> 
         for epoch, change in enumerate((("--add", spare), ("--add", spare, "--drop", old)), 1):
             if epoch == 2:
                 await run(house, "key", "renew", "--organization-key", spare)
-                outputs = [OutputForm("plain/a", columns=["name", "days"])]
+                outputs = [OutputSpec("plain/a", columns=["name", "days"])]
                 intent = (await submit(house, step("plain/a", outputs=outputs, purpose="care"))).intent
             await run(house, "coalition", "rekey", *change, "--out", place / f"{epoch}.toml")
             await run(house, "coalition", "join", place / f"{epoch}.toml")
@@ -223,7 +223,7 @@ def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() ->
         )
         institute.comity("credential", "revoke", certificate.id.hex(), "--reason", "key_stolen", *study)
         eventually(lambda: north.records("study", "revocation"))
-        said = north.reader("study").verify_version(VerificationForm("released", "failed"))
+        said = north.reader("study").verify_version(VerificationRequest("released", "failed"))
         assert {"revoked node_certificate", "failed actuation"} <= {*found_in(report_of("study", "failed"))}
         north.comity("verification", "withdraw", said.verification, *study)
         assert "failed actuation" not in found_in(report_of("study", "withdrawn"))
@@ -238,5 +238,5 @@ def test_a_request_without_votes_is_not_called_deferred():
         "member": "clinic.example",
         "record": "",
     }
-    assert "has no votes" in in_words(Row(**facts))
-    assert "was deferred" in in_words(Row(**facts, votes=("clinic.example: defer",)))
+    assert "has no votes" in in_words(ReportRow(**facts))
+    assert "was deferred" in in_words(ReportRow(**facts, votes=("clinic.example: defer",)))

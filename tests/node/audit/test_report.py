@@ -22,9 +22,9 @@ from api_calls import make, solo, step, submit
 from audited import REASON, month, remove, rows_of, run, signed_again
 from comity.node.audit import bundling, report_context
 from comity.node.audit.csv_escaping import line_of
-from comity.node.audit.rows import OUTCOMES, Row
+from comity.node.audit.rows import OUTCOMES, ReportRow
 from comity.node.audit.templates import templates
-from comity.node.client import ActuationForm, OutputForm, StartForm, WithheldForm
+from comity.node.client import MaterializationRequest, OutputSpec, StartRequest, WithheldData
 from comity.node.core import peer_requests
 from comity.node.maintenance.pruning_plan import open_store, plan
 from comity.node.offline_signing import prune_stopped
@@ -307,7 +307,7 @@ def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> N
     assert all(each.answer or each.cannot for each in demands)
     assert any(each.cannot for each in demands)
     assert templates()[name].leaves_out
-    assert {field for each in demands for field in each.by} <= {"day", "month", *Row.__struct_fields__}
+    assert {field for each in demands for field in each.by} <= {"day", "month", *ReportRow.__struct_fields__}
     assert {outcome for each in demands for outcome in each.outcomes} <= OUTCOMES.keys()
 
 
@@ -315,7 +315,7 @@ def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> N
 def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/report.md").read_text()
     assert [
-        each for each in (*Row.__struct_fields__, *OUTCOMES, *templates()) if f"`{each}`" not in page
+        each for each in (*ReportRow.__struct_fields__, *OUTCOMES, *templates()) if f"`{each}`" not in page
     ] == []
 
 
@@ -323,12 +323,14 @@ def test_partitions_with_other_columns_are_counted_once() -> None:
     with studies() as here:
         member = here.member("clinic.example")
         here.found("own", [member], POLICY, RULES.replace('principal.kind == "agent" };', "true };"))
-        outputs = [OutputForm("patients", name, ["ward", name]) for name in "ab"]
+        outputs = [OutputSpec("patients", name, ["ward", name]) for name in "ab"]
         answer = member.step(outputs)
         for rows, output in enumerate(outputs, 1):
-            start = member.bridge.start(StartForm(answer.intent, "patients", output.partition)).start
-            form = ActuationForm(answer.intent, start, "patients", "0" * 64, 1, "text/csv", output.partition)
-            withheld = [WithheldForm("min_group_rows", "ward", 10 * rows)]
+            start = member.bridge.start(StartRequest(answer.intent, "patients", output.partition)).start
+            form = MaterializationRequest(
+                answer.intent, start, "patients", "0" * 64, 1, "text/csv", output.partition
+            )
+            withheld = [WithheldData("min_group_rows", "ward", 10 * rows)]
             member.bridge.actuate(replace(form, rows=rows, columns=["ward"], withheld=withheld))
         folder = member.home.with_name("report")
         member.comity("audit", "--out", folder)

@@ -11,8 +11,8 @@ from api_calls import equip, make, step, submit, submit_record
 from audited import Month, rows_of, run, signed_again, until
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.releases import subject_of, version_agreement, version_decline
-from comity.node.client import ReleaseForm
-from comity.node.client.step_schemas import SourcesForm
+from comity.node.client import ReleaseRequest
+from comity.node.client.step_schemas import SourceManifest
 from comity.node.node_dir.keystore import create_key
 from comity.node.signing.credentials import CredentialOptions, revocation_of, sign_credential
 from comity.protocol.bodies.execution import Observation
@@ -25,7 +25,7 @@ from world import NORTH, SOUTH, policy_body
 
 OFFICER = "data-protection-officer"
 POLICY = policy_body(releases=(Release("plain", (SOUTH,), (OFFICER,), True, ("each_version",)),))
-SOURCES = SourcesForm([{"assets.py": sha256(b"code").hex()}], {"plain/a": [0]})
+SOURCES = SourceManifest([{"assets.py": sha256(b"code").hex()}], {"plain/a": [0]})
 DIGEST = SOURCES.digests(["plain/a"])["plain/a"]
 
 
@@ -75,7 +75,9 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
                 copies=True,
             )
             versions.append((await run(north, "lineage", "show", "plain/a", "--json")).json["target"])
-            await north.ask(lambda client: client.releasable(ReleaseForm(versions[-1], SOUTH, copying=True)))
+            await north.ask(
+                lambda client: client.releasable(ReleaseRequest(versions[-1], SOUTH, copying=True))
+            )
         declined, approved = map(bytes.fromhex, versions)
         await submit_record(north, version_decline(anna, declined, SOUTH, "too small", now))
         look = Observation(NO_SALT, "looked")
@@ -85,7 +87,7 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
         await submit_record(
             north, version_agreement(anna, approved, sha256(b"approved"), SOUTH, now + 3_600, now)
         )
-        await north.ask(lambda client: client.releasable(ReleaseForm(versions[-1], SOUTH, copying=True)))
+        await north.ask(lambda client: client.releasable(ReleaseRequest(versions[-1], SOUTH, copying=True)))
         await submit_record(north, revocation_of(anna, review, "withdrawn"))
         named, _ = await month.audit("--names")
         unnamed, _ = await month.audit("--no-bundles")

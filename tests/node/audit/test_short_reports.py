@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from audited import rows_of, sign_again
-from comity.attestation.logs.tree import GrowingTree, subtrees_between
-from comity.node.audit.log_files import Stated
+from comity.attestation.logs.tree import IncrementalMerkleTree, subtrees_between
+from comity.node.audit.log_files import LogManifest
 from comity.protocol.serialization.toml_values import date_of
 from command_line import comity
 from houses import short_folder
@@ -31,11 +31,15 @@ def days():
 def test_subtrees_give_the_root_of_their_leaves():
     chance = Random(3)
     for size in range(1, 200):
-        leaves, tree, cut = [chance.randbytes(32) for _ in range(size)], GrowingTree(), chance.randrange(size)
+        leaves, tree, cut = (
+            [chance.randbytes(32) for _ in range(size)],
+            IncrementalMerkleTree(),
+            chance.randrange(size),
+        )
         subtrees = [*subtrees_between(0, cut), *subtrees_between(cut, size)]
         for first, count in subtrees:
-            tree.add_subtree(count, GrowingTree(leaves[first : first + count]).root())
-        assert tree.root() == GrowingTree(leaves).root()
+            tree.add_subtree(count, IncrementalMerkleTree(leaves[first : first + count]).root())
+        assert tree.root() == IncrementalMerkleTree(leaves).root()
         assert len(subtrees) <= 3 * size.bit_length()
 
 
@@ -100,7 +104,9 @@ def test_no_root_can_stand_for_records_of_the_period(days, place):
     folder = shutil.copytree(days.short, place / "report")
     statement, ids = json.loads((folder / "statement.json").read_text()), (folder / "log/1.ids").read_bytes()
     ((origin, size),) = statement["log"]["logs"].items()
-    statement["log"]["subtrees"][origin].append([size - 1, 1, GrowingTree([ids[-32:]]).root().hex()])
+    statement["log"]["subtrees"][origin].append(
+        [size - 1, 1, IncrementalMerkleTree([ids[-32:]]).root().hex()]
+    )
     (folder / "statement.json").write_text(json.dumps(statement))
     (folder / "log/1.ids").write_bytes(ids[:-32])
     assert (
@@ -125,9 +131,9 @@ def test_subtrees_are_whole_and_apart_and_need_an_earlier_report(change):
         "after": {"statement": "0" * 64, "made": 1},
         "subtrees": {"log": [[4, 4, "0" * 64]]},
     }
-    assert list(msgspec.convert(log, Stated).runs("log")) == [range(4), range(8, 9)]
+    assert list(msgspec.convert(log, LogManifest).runs("log")) == [range(4), range(8, 9)]
     with pytest.raises(msgspec.ValidationError):
-        msgspec.convert(log | change, Stated)
+        msgspec.convert(log | change, LogManifest)
 
 
 @pytest.mark.slow

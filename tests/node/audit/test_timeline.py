@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.timeline import NAMED_MAX, Arrival, Timeline, is_of_timeline, timeline_of
-from comity.node.derived_state.audit_mode_records import AuditMode
+from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.timeline import NAMED_MAX, ArrivalWindow, Timeline, is_of_timeline, timeline_of
+from comity.node.derived_state.audit_mode_records import AuditModeScope
 from comity.node.store.history import as_stored
 from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.bodies.execution import Observation
@@ -18,7 +18,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.toml_values import date_of
 from world import NORTH, SOUTH, START, World
 
-ON, OFF = AuditMode((f"{NORTH}/export",)).parts()[0], AuditMode().parts()[0]
+ON, OFF = AuditModeScope((f"{NORTH}/export",)).parts()[0], AuditModeScope().parts()[0]
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def timeline(
         found = held.record if held else next((each for each in more if each.id == wanted), None)
         return found and as_stored(found.encoded())
 
-    past = PastGovernance(find, NORTH, START, names=False)
+    past = GovernanceHistory(find, NORTH, START, names=False)
     past.learn([as_stored(world.genesis.encoded())], [])
     stored = [as_stored(each.encoded()) for each in records]
     assert all(is_of_timeline(each.header.kind, each.header.subject) for each in stored)
@@ -54,7 +54,7 @@ def timeline(
         ([(10, "audit_mode", ON)], (9,), (10, 999)),
         ([(20, "audit_mode", ON), (10, "audit_mode", OFF)], (9, 21), (10, 20)),
         ([(10, "audit_mode", ON), (11, "audit_mode", {**OFF, "latest": START + 30})], (31,), (30,)),
-        ([(10, "audit_mode", AuditMode((), 1).parts()[0])], (9,), (10,)),
+        ([(10, "audit_mode", AuditModeScope((), 1).parts()[0])], (9,), (10,)),
         ([(10, "audit_mode", {**OFF, "earlier": 1})], (11,), (0, 10)),
         ([(50, "pruned", {"before": START + 10, "records": 3})], (10, 50), (0, 9)),
         ([(10, "log_begins", {"cause": "start"}), (20, "log_begins", {"cause": "key"})], (0, 10, 20), ()),
@@ -79,7 +79,7 @@ def test_the_seconds_that_are_not_green(world: World, said: list, green: tuple, 
 
 
 def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: World) -> None:
-    many = AuditMode(tuple(f"{NORTH}/table_{number}" for number in range(500)))
+    many = AuditModeScope(tuple(f"{NORTH}/table_{number}" for number in range(500)))
     parts = [ON, *many.parts(), OFF, *[ON, OFF] * NAMED_MAX]
     found = timeline(world, [control(world, at, "audit_mode", each) for at, each in enumerate(parts)], 0, 99)
     begins, changes, ends = found.events[:3]
@@ -132,11 +132,11 @@ def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> No
     ):
         body = replace(chain[-1].body, previous=chain[-1].id, **changes)
         chain.append(replace(chain[-1], id=bytes([number]) * 32, body=body))
-    past = PastGovernance(lambda _: None, NORTH, START, names=False)
+    past = GovernanceHistory(lambda _: None, NORTH, START, names=False)
     past.learn(chain, [])
     drafted = chain[0].header.at
     times = {0: (0, drafted), 2: (drafted + 100, drafted + 200), 3: (drafted, drafted + 200)}
-    arrivals = {chain[number].id.hex(): Arrival(*each) for number, each in times.items()}
+    arrivals = {chain[number].id.hex(): ArrivalWindow(*each) for number, each in times.items()}
     lacked, held = map(date_of, times[2])
     events = timeline_of(chain, past, 0, 2 * START, arrivals).events[1:]
     assert [each.text.partition(" was drafted. ")[2] for each in events] == [

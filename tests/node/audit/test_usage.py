@@ -10,7 +10,7 @@ import msgspec
 from api_calls import make, step, submit
 from audited import CONTEXT, month, run
 from comity.node.audit.report_context import sources
-from comity.node.audit.usage import Line, Usage, write_lines
+from comity.node.audit.usage import UsageLine, UsageStatement, write_lines
 from command_line import comity
 from houses import hand_of
 from world import NORTH, SOUTH
@@ -18,7 +18,7 @@ from world import NORTH, SOUTH
 
 def restated(folder: Path, house, change) -> Path:
     """The statement again, after its node has changed the lines."""
-    lines = msgspec.json.Decoder(Line).decode_lines((folder / "usage.jsonl").read_bytes())
+    lines = msgspec.json.Decoder(UsageLine).decode_lines((folder / "usage.jsonl").read_bytes())
     change({line.asset.partition("/plain/")[2]: line for line in lines})
     for line in lines:
         line.materializations = len(line.records)
@@ -27,11 +27,11 @@ def restated(folder: Path, house, change) -> Path:
     other.mkdir()
     write_lines(other, lines)
     with sources(hand_of(house.home), names=False) as given:
-        given.sign(other, msgspec.json.decode((folder / "statement.json").read_bytes(), type=Usage))
+        given.sign(other, msgspec.json.decode((folder / "statement.json").read_bytes(), type=UsageStatement))
     return other
 
 
-def of_payer(line: Line, version: str) -> None:
+def of_payer(line: UsageLine, version: str) -> None:
     line.member, line.records = SOUTH, [(version, version)]
 
 

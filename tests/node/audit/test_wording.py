@@ -12,10 +12,10 @@ from string import Formatter
 
 import pytest
 
-from comity.node.audit.log_verdict import Verdict
+from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.reason_messages import describe_term
 from comity.node.audit.statement import FORM
-from comity.node.audit.store_gaps import Coverage
+from comity.node.audit.store_gaps import StoreCoverage
 from comity.node.audit.templates import templates
 from comity.node.audit.wording import load_wording
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
@@ -169,12 +169,12 @@ def test_terms_use_the_wording_of_their_format(
 @pytest.mark.parametrize(
     ("coverage", "is_doubted"),
     [
-        (Coverage(uncovered=["Any wording."], restore_notes=["Any wording."]), True),
-        (Coverage(uncovered=["The store was restored or copied at 2026-01-01T00:00:00Z."]), True),
-        (Coverage(uncovered=["Any wording."]), False),
+        (StoreCoverage(uncovered=["Any wording."], restore_notes=["Any wording."]), True),
+        (StoreCoverage(uncovered=["The store was restored or copied at 2026-01-01T00:00:00Z."]), True),
+        (StoreCoverage(uncovered=["Any wording."]), False),
     ],
 )
 def test_restore_is_recognized_by_its_field_or_its_released_text(
-    coverage: Coverage, *, is_doubted: bool
+    coverage: StoreCoverage, *, is_doubted: bool
 ) -> None:
-    assert bool(Verdict(words=load_wording(FORM), coverage=coverage).reasons()) == is_doubted
+    assert bool(LogVerdict(words=load_wording(FORM), coverage=coverage).reasons()) == is_doubted

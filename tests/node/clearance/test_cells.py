@@ -15,9 +15,9 @@ import pytest
 from cleared_clinic import HOME_RULES, ClearedClinic, at_home, release
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.access_checks.condition_table import TABLE
-from comity.node.access_checks.request import Use
-from comity.node.client.step_schemas import CheckForm, VerificationForm
-from comity.node.node_dir.node_directory import Home
+from comity.node.access_checks.request import AccessKind
+from comity.node.client.step_schemas import CheckRequest, VerificationRequest
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.exchange.sealing import recipient_statement
 from older_stores import sql
 from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, policy, restore, studies
@@ -83,7 +83,7 @@ def test_each_condition_and_each_use_has_its_cells():
     without_scene = {"answer_is_for_its_asker", "named_lists_are_current", "nothing_leaves_by_restored_rules"}
     assert {row.condition.__name__ for row in TABLE} - EXPECTED.keys() == without_scene
     assert EXPECTED["share_is_confirmed"] == EXPECTED["restore_is_confirmed"]
-    assert set(get_args(Use)) <= set(COLUMNS)
+    assert set(get_args(AccessKind)) <= set(COLUMNS)
     assert all(reason.endswith(".") for row in TABLE for reason in row.exempt.values())
 
 
@@ -111,7 +111,7 @@ def all_are_met(_):
 def is_not_invalidated(clinic):
     """Only the records at home are invalidated."""
     for version in (*map(clinic.at_home_id, clinic.versions.subjects[:3]), clinic.versions.earlier):
-        clinic.north.reader("home").verify_version(VerificationForm(version, "failed"))
+        clinic.north.reader("home").verify_version(VerificationRequest(version, "failed"))
     yield
 
 
@@ -119,7 +119,7 @@ def no_check_has_failed(clinic):
     for asset, version in zip(
         ("regional", "result", "result", "spare"), clinic.versions.subjects, strict=True
     ):
-        clinic.north.bridge.check(CheckForm(asset, version, "has_rows", passed=False))
+        clinic.north.bridge.check(CheckRequest(asset, version, "has_rows", passed=False))
     yield
 
 
@@ -171,7 +171,7 @@ def lineage_holds(clinic):
     """The stores have lost the starts of the versions."""
     north = clinic.north
     north.stop()
-    for home in Home(north.home).coalitions():
+    for home in NodeDirectory(north.home).coalitions():
         newest = (
             "SELECT id FROM records WHERE kind = 'start' AND member = ? ORDER BY rowid DESC LIMIT 8 OFFSET 2"
         )
@@ -236,7 +236,7 @@ def no_crossing_is_withdrawn(clinic):
 def receiver_is_member(clinic):
     clinic.north.comity("coalition", "leave", "--at-once", "--coalition", "alliance")
     yield
-    for home in Home(clinic.north.home).coalitions():
+    for home in NodeDirectory(clinic.north.home).coalitions():
         home.left.unlink(missing_ok=True)
 
 

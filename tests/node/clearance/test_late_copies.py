@@ -11,14 +11,14 @@ import pytest
 
 import comity
 from agents import Holder
-from comity.node.access_checks.authorization import Cleared, clear
+from comity.node.access_checks.authorization import AccessGrant, clear
 from comity.node.access_checks.condition_table import TABLE
-from comity.node.access_checks.request import Request, Use
-from comity.node.client import NodeError, StartForm
-from comity.node.client.governance_schemas import ReleaseForm
-from comity.node.client.step_schemas import RefusalForm, VerificationForm
+from comity.node.access_checks.request import AccessKind, AccessRequest
+from comity.node.client import NodeError, StartRequest
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.step_schemas import RefusalRequest, VerificationRequest
 from comity.node.clock import SystemClock
-from comity.node.core.worker_thread import Worker
+from comity.node.core.worker_thread import WorkerThread
 from comity.protocol.errors import LocalProtocolError
 from nodes import still
 from scripted import _CODE, make
@@ -133,7 +133,7 @@ def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
     shown = north.comity("intent", "show", permitted.intent)
     assert (shown["stopped"], shown["lapsed"]) == (False, True)
     with pytest.raises(NodeError, match=f"{INSTITUTE} has changed its owner policy"):
-        north.bridge.start(StartForm(permitted.intent, "summary"))
+        north.bridge.start(StartRequest(permitted.intent, "summary"))
     count(options)
     assert not (tmp_path / "exchange").exists()
     assert "require the step to" in north.says("why", "released")
@@ -161,7 +161,7 @@ def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
         north = here.member(NORTH)
         here.found("home", [north], OPEN)
         north.make("released")
-        north.reader().verify_version(VerificationForm("released", "failed"))
+        north.reader().verify_version(VerificationRequest("released", "failed"))
         eventually(lambda: north.reader().said_of_version("released")["state"] == "quarantined")
         north.step("released")
         first, second, *others = north.says("why", "released").splitlines()
@@ -266,14 +266,15 @@ def test_the_specification_has_the_table():
         for name, uses in re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", page, re.MULTILINE)
     }
     assert rows == {
-        row.condition.__name__: [use for use in get_args(Use) if use not in row.exempt] for row in TABLE
+        row.condition.__name__: [use for use in get_args(AccessKind) if use not in row.exempt]
+        for row in TABLE
     }
 
 
 async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
-    request, worker = Request("copy", still(World(FOUR), FOUR[0])), Worker("test")
+    request, worker = AccessRequest("copy", still(World(FOUR), FOUR[0])), WorkerThread("test")
     with pytest.raises(LocalProtocolError, match="only by `clear`"):
-        Cleared(request, object())
+        AccessGrant(request, object())
     try:
         assert await worker.run(lambda: clear(request).request) is request
         kept = await worker.run(lambda: clear(request))
@@ -286,7 +287,7 @@ async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
 @pytest.mark.slow
 def test_why_forgets_a_refused_copy_when_the_last_partner_gets_one():
     def copies(member):
-        return north.bridge.releasable(ReleaseForm(version, member, copying=True)).allowed
+        return north.bridge.releasable(ReleaseRequest(version, member, copying=True)).allowed
 
     def reported():
         return sorted(
@@ -304,7 +305,7 @@ def test_why_forgets_a_refused_copy_when_the_last_partner_gets_one():
             ("released", "file_unusable"),
             ("other", "copy_declined"),
         ):
-            north.bridge.refused(RefusalForm("a-run", "a-step", [asset], "it has failed", [code]))
+            north.bridge.refused(RefusalRequest("a-run", "a-step", [asset], "it has failed", [code]))
         here.change("study", members, OPEN)
         eventually(lambda: north.reader().status()["epoch"] != epoch)
         assert copies(INSTITUTE)

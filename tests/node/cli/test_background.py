@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.os_utils.process_lock import has_process, listening_process
 from comity.node.retention_rules import fate_of
 from comity_process import PIPE, ComityProcess
@@ -18,7 +18,7 @@ from houses import draft, environment, hand_of, join, make_member, short_folder,
 pytestmark = pytest.mark.slow
 
 
-def detach(home: Home, *options: str, status: int = 0) -> tuple[str, str]:
+def detach(home: NodeDirectory, *options: str, status: int = 0) -> tuple[str, str]:
     """`communicate` fails if the node holds a pipe of the command."""
     words = ["node", "start", "--detach", "--home", str(home.path), *options]
     with ComityProcess(words, environment(), stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:

@@ -15,7 +15,7 @@ import pytest
 import typer
 
 from comity.attestation.bundles.roots import format_roots
-from comity.gossip.no_peers import NoPeers
+from comity.gossip.no_peers import NullTransport
 from comity.node.cli.app import app
 from comity.node.cli.operating.node import transport_for
 from comity.node.cli.operating.node_status import _why_no_vote
@@ -169,7 +169,7 @@ def test_a_node_alone_needs_no_libp2p(place: Path, monkeypatch: pytest.MonkeyPat
     with_partner = read_home_contents(found(place / "2", (NORTH, SOUTH))[NORTH])
     assert transport_for(alone) is libp2p_transport
     monkeypatch.setitem(sys.modules, "libp2p", None)
-    assert isinstance(transport_for(alone)(alone, None), NoPeers)
+    assert isinstance(transport_for(alone)(alone, None), NullTransport)
     assert transport_for(with_partner) is libp2p_transport
 
 

@@ -18,12 +18,12 @@ from api_calls import equip, make, released, solo, step, submit
 from audited import CONTEXT, run
 from comity.node.cli.decisions.intent_output import because, columns_of
 from comity.node.client import (
-    ActuationForm,
-    InputForm,
-    OutputForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
+    InputSpec,
+    MaterializationRequest,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.protocol.bodies.governance import AuthorityClass, Purpose
 from comity.protocol.serialization.envelope import decode_record
@@ -42,7 +42,7 @@ async def told(house: RunningHouse, *words: object, status: int | None = 0) -> A
     return (await run(house, *words, "--json", status=status)).json
 
 
-def measured(output: str, *inputs: str, **changes: Any) -> StepForm:
+def measured(output: str, *inputs: str, **changes: Any) -> StepRequest:
     return step(output, *inputs, context=CONTEXT, purpose="survival_study", **changes)
 
 
@@ -59,7 +59,7 @@ async def two(place: Path) -> AsyncGenerator[tuple[RunningHouse, RunningHouse]]:
         yield houses[NORTH], houses[SOUTH]
 
 
-async def deferred(requester: RunningHouse, partner: RunningHouse, form: StepForm) -> StepAnswer:
+async def deferred(requester: RunningHouse, partner: RunningHouse, form: StepRequest) -> StepResponse:
     """Submit a step, and wait until it is deferred and the partner has voted."""
     answer, wait = await submit(requester, form), Wait(DEADLINE_S)
     intent = answer.intent
@@ -78,16 +78,18 @@ async def until_printed(house: RunningHouse, text: str, *words: object) -> None:
 
 
 async def make_partition(house: RunningHouse, asset: str, partition: str, **changes: Any) -> None:
-    form = measured(asset, run=f"run-{partition}", outputs=[OutputForm(asset, partition)], **changes)
+    form = measured(asset, run=f"run-{partition}", outputs=[OutputSpec(asset, partition)], **changes)
     answer = await submit(house, form)
     assert answer.outcome == "execute", answer
     await fill(house, answer, partition)
 
 
-async def fill(house: RunningHouse, answer: StepAnswer, partition: str) -> None:
+async def fill(house: RunningHouse, answer: StepResponse, partition: str) -> None:
     (output,) = answer.outputs
-    started = await house.ask(lambda client: client.start(StartForm(answer.intent, output.asset, partition)))
-    made = ActuationForm(
+    started = await house.ask(
+        lambda client: client.start(StartRequest(answer.intent, output.asset, partition))
+    )
+    made = MaterializationRequest(
         answer.intent, started.start, output.asset, sha256(partition.encode()).hex(), 3, "text/csv", partition
     )
     await house.ask(lambda client: client.actuate(made))
@@ -145,7 +147,7 @@ async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) 
         refused = await run(house, *words, "--not-apart", status=1)
         assert "does not support any execution mode" in refused.errors
         file = place / "step.json"
-        output = OutputForm("plain/a", isolates=False)
+        output = OutputSpec("plain/a", isolates=False)
         file.write_bytes(msgspec.json.encode(step("plain/a", purpose="care", outputs=[output])))
         from_file = ("intent", "explain", "--step", file, *under)
         assert "does not support any execution mode" in (await run(house, *from_file, status=1)).errors
@@ -155,7 +157,7 @@ async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) 
 async def test_an_explanation_reads_partitions_as_the_step_does(house):
     for key in ("2026-01-01", "2026-01-02"):
         await make_partition(house, "plain/by_day", key)
-    inputs = [InputForm("plain/by_day", key) for key in ("2026-01-01", "2026-01-02")]
+    inputs = [InputSpec("plain/by_day", key) for key in ("2026-01-01", "2026-01-02")]
     answer = await submit(house, measured("plain/report", inputs=inputs))
     assert answer.outcome == "execute"
     words = ("intent", "explain", "--asset", "plain/report", "--purpose", "survival_study", "--input")
@@ -164,7 +166,7 @@ async def test_an_explanation_reads_partitions_as_the_step_does(house):
     listed = await run(house, "lineage", "show", "plain/by_day", "--limit", "1")
     assert "select a partition with --partition KEY" in listed.errors
     # A step that reads several partitions gets those that were made.
-    several = [*inputs, InputForm("plain/by_day", "2026-01-03")]
+    several = [*inputs, InputSpec("plain/by_day", "2026-01-03")]
     assert (await submit(house, measured("plain/report", inputs=several))).intent == answer.intent
     missing = await run(house, *words, "plain/by_day@2026-01-03", status=1)
     assert "partition '2026-01-03'" in missing.output

@@ -11,7 +11,7 @@ import pytest
 
 from comity.attestation.bundles.roots import format_roots, parse_roots
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
 from houses import make_member
@@ -24,7 +24,7 @@ UNI = "uni.example"
 
 
 @pytest.fixture
-def homes(place: Path) -> dict[str, Home]:
+def homes(place: Path) -> dict[str, NodeDirectory]:
     """Two members without a coalition, and a policy to start from."""
     comity("policy", "template", place / "site")
     return {member: make_member(place, member, listen="127.0.0.1:4001") for member in (NORTH, SOUTH)}
@@ -35,7 +35,7 @@ def story() -> Pooled:
     return Pooled.told()
 
 
-def draft(place: Path, homes: dict[str, Home], *words: object, status: int = 0) -> Said:
+def draft(place: Path, homes: dict[str, NodeDirectory], *words: object, status: int = 0) -> Said:
     return comity(
         *("coalition", "new", "--name", "study", "--home", homes[NORTH].path),
         *(word for home in homes.values() for word in ("--card", home.card)),
@@ -45,14 +45,14 @@ def draft(place: Path, homes: dict[str, Home], *words: object, status: int = 0) 
     )
 
 
-def founded(place: Path, homes: dict[str, Home]) -> Path:
+def founded(place: Path, homes: dict[str, NodeDirectory]) -> Path:
     draft(place, homes)
     comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
     join(place / "co.toml", homes.values())
     return place / "co.toml"
 
 
-def join(file: Path, homes: Iterable[Home]) -> None:
+def join(file: Path, homes: Iterable[NodeDirectory]) -> None:
     for home in homes:
         comity("coalition", "join", file, "--home", home.path)
 
@@ -64,7 +64,7 @@ def edit(file: Path, old: str, new: str) -> None:
 
 
 @pytest.mark.quick
-def test_a_coalition_of_one_is_sent_to_nobody(place: Path, homes: dict[str, Home]) -> None:
+def test_a_coalition_of_one_is_sent_to_nobody(place: Path, homes: dict[str, NodeDirectory]) -> None:
     assert f"Next, send {place / 'co.toml'} to {SOUTH}." in draft(place, homes).output
     alone = {NORTH: homes[NORTH]}
     text = draft(place, alone, "--force").output
@@ -79,7 +79,7 @@ def test_a_coalition_of_one_is_sent_to_nobody(place: Path, homes: dict[str, Home
 # What is shown
 
 
-def test_show_says_by_which_rules(place: Path, homes: dict[str, Home]) -> None:
+def test_show_says_by_which_rules(place: Path, homes: dict[str, NodeDirectory]) -> None:
     draft(place, homes, "--publisher", SOUTH)
     text = comity("coalition", "show", place / "co.toml").output
     for words in (
@@ -115,7 +115,7 @@ def test_show_says_by_which_rules(place: Path, homes: dict[str, Home]) -> None:
 
 
 def test_a_signer_sees_what_changes_and_what_is_superseded_is_not_in_force(
-    place: Path, homes: dict[str, Home]
+    place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     founded(place, homes)
     rules = place / "site/policy.cedar"
@@ -149,7 +149,7 @@ def test_a_signer_sees_what_changes_and_what_is_superseded_is_not_in_force(
 
 
 @pytest.mark.quick
-def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, Home]) -> None:
+def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, NodeDirectory]) -> None:
     draft(place, homes)
     file = place / "co.toml"
     whole = read_coalition(file)
@@ -165,7 +165,9 @@ def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, Ho
 # What is drafted
 
 
-def test_a_draft_is_linted_with_its_taxonomy_and_classification(place: Path, homes: dict[str, Home]) -> None:
+def test_a_draft_is_linted_with_its_taxonomy_and_classification(
+    place: Path, homes: dict[str, NodeDirectory]
+) -> None:
     edit(place / "site/policy.cedar", '== "quasi_identifier"', '== "quasi_identifer"')
     said = draft(place, homes).output
     assert "warning: " in said
@@ -187,7 +189,9 @@ def test_a_draft_is_linted_with_its_taxonomy_and_classification(place: Path, hom
     assert "warning: " in comity(*words, "--out", place / "again.toml").output
 
 
-def test_an_epoch_in_which_nothing_changes_is_not_drafted(place: Path, homes: dict[str, Home]) -> None:
+def test_an_epoch_in_which_nothing_changes_is_not_drafted(
+    place: Path, homes: dict[str, NodeDirectory]
+) -> None:
     founded(place, homes)
     words = ("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path)
     said = comity(*words, "--out", place / "next.toml", status=2)
@@ -197,7 +201,7 @@ def test_an_epoch_in_which_nothing_changes_is_not_drafted(place: Path, homes: di
     comity(*words, "--taxonomy", place / "site/taxonomy.toml", "--out", place / "next.toml")
 
 
-def test_nothing_is_written_over_without_force(place: Path, homes: dict[str, Home]) -> None:
+def test_nothing_is_written_over_without_force(place: Path, homes: dict[str, NodeDirectory]) -> None:
     file = founded(place, homes)
     make_member(place, UNI)
     edit(place / "site/policy.cedar", '@mode("restrict")', '@mode("refuse")')
@@ -218,7 +222,7 @@ def test_nothing_is_written_over_without_force(place: Path, homes: dict[str, Hom
 
 
 @pytest.mark.quick
-def test_a_quorum_that_cannot_be_says_which_can(place: Path, homes: dict[str, Home]) -> None:
+def test_a_quorum_that_cannot_be_says_which_can(place: Path, homes: dict[str, NodeDirectory]) -> None:
     said = draft(place, homes, "--quorum", "3", status=2)
     assert "Invalid quorum 3 for 2 members. The quorum must be between 2" in said.errors
 
@@ -242,7 +246,7 @@ def test_a_member_without_a_dot_is_said(place: Path) -> None:
     assert comity("node", "init", "--json", status=2).json["error"]["code"] == "option_wrong"
 
 
-def test_a_file_of_another_kind_is_called_what_it_is(place: Path, homes: dict[str, Home]) -> None:
+def test_a_file_of_another_kind_is_called_what_it_is(place: Path, homes: dict[str, NodeDirectory]) -> None:
     file = founded(place, homes)
     card, roots = homes[NORTH].card, homes[NORTH].roots
     words: tuple[tuple[tuple[object, ...], str], ...] = (
@@ -263,7 +267,7 @@ def test_a_file_of_another_kind_is_called_what_it_is(place: Path, homes: dict[st
 # A failed command changes nothing
 
 
-def test_a_short_fingerprint_is_no_comparison(place: Path, homes: dict[str, Home]) -> None:
+def test_a_short_fingerprint_is_no_comparison(place: Path, homes: dict[str, NodeDirectory]) -> None:
     """A swapped file whose fingerprint only begins alike, or a variable that was never set."""
     draft(place, homes)
     file = place / "co.toml"
@@ -280,7 +284,7 @@ def test_a_short_fingerprint_is_no_comparison(place: Path, homes: dict[str, Home
     comity("coalition", "join", file, "--home", homes[NORTH].path, "--fingerprint", true.upper())
 
 
-def test_a_newcomer_may_sign_before_the_old_members(place: Path, homes: dict[str, Home]) -> None:
+def test_a_newcomer_may_sign_before_the_old_members(place: Path, homes: dict[str, NodeDirectory]) -> None:
     founded(place, homes)
     uni = make_member(place, UNI)
     file = place / "next.toml"
@@ -292,7 +296,7 @@ def test_a_newcomer_may_sign_before_the_old_members(place: Path, homes: dict[str
     join(file, (*homes.values(), uni))
 
 
-def test_a_failed_join_changes_nothing(place: Path, homes: dict[str, Home]) -> None:
+def test_a_failed_join_changes_nothing(place: Path, homes: dict[str, NodeDirectory]) -> None:
     file = founded(place, homes)
     following = next_epoch(place, homes)
     north, south = homes.values()
@@ -308,7 +312,9 @@ def test_a_failed_join_changes_nothing(place: Path, homes: dict[str, Home]) -> N
 # Roots of every epoch, and bundles of earlier ones
 
 
-def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(place: Path, homes: dict[str, Home]) -> None:
+def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(
+    place: Path, homes: dict[str, NodeDirectory]
+) -> None:
     founded(place, homes)
     north, south = homes.values()
     first = north.roots.read_text()
@@ -368,7 +374,7 @@ def test_what_is_no_bundle_is_called_what_it_is(tmp_path: Path, story: Pooled) -
 # What is not done is not said to be
 
 
-def next_epoch(place: Path, homes: dict[str, Home], mode: str = "refuse") -> Path:
+def next_epoch(place: Path, homes: dict[str, NodeDirectory], mode: str = "refuse") -> Path:
     """The next epoch, signed by its drafter alone."""
     edit(place / "site/policy.cedar", '@mode("restrict")', f'@mode("{mode}")')
     file = place / "next.toml"
@@ -376,7 +382,7 @@ def next_epoch(place: Path, homes: dict[str, Home], mode: str = "refuse") -> Pat
     return file
 
 
-def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[str, Home]) -> None:
+def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[str, NodeDirectory]) -> None:
     founded(place, homes)
     file = next_epoch(place, homes)
     for home in homes.values():
@@ -396,7 +402,7 @@ def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[
 
 
 def test_who_joins_by_a_file_with_an_unsigned_epoch_is_told_which_one_it_has(
-    place: Path, homes: dict[str, Home]
+    place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     """A member that has not joined yet: it can take part now, by the epoch in force."""
     draft(place, homes)
@@ -417,7 +423,7 @@ def test_who_joins_by_a_file_with_an_unsigned_epoch_is_told_which_one_it_has(
 
 
 @pytest.mark.quick
-def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str, Home]) -> None:
+def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str, NodeDirectory]) -> None:
     draft(place, homes)
     words = ("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
     assert "new certificate" not in comity(*words, "--days", 20).output
@@ -426,7 +432,9 @@ def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str
     assert "Nothing changed" in comity(*words).output
 
 
-def test_what_was_joined_signed_or_merged_before_changes_nothing(place: Path, homes: dict[str, Home]) -> None:
+def test_what_was_joined_signed_or_merged_before_changes_nothing(
+    place: Path, homes: dict[str, NodeDirectory]
+) -> None:
     file = founded(place, homes)
     home = homes[NORTH]
     before = {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()}
@@ -457,7 +465,9 @@ def test_what_was_joined_signed_or_merged_before_changes_nothing(place: Path, ho
     assert (signed["changed"], merged["changed"], merged["complete"]) == (True, True, True)
 
 
-def test_a_second_draft_of_an_epoch_says_which_one_it_replaces(place: Path, homes: dict[str, Home]) -> None:
+def test_a_second_draft_of_an_epoch_says_which_one_it_replaces(
+    place: Path, homes: dict[str, NodeDirectory]
+) -> None:
     founded(place, homes)
     first = next_epoch(place, homes).rename(place / "first.toml")
     comity("coalition", "sign", first, "--home", homes[SOUTH].path, "--out", place / "signed.toml")

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from comity.node.client import NodeClient, NodeError, StepAnswer
+from comity.node.client import NodeClient, NodeError, StepResponse
 from command_line import comity
 from organizations import Organization, founded_organizations
 from waiting import Wait
@@ -70,7 +70,7 @@ def restart(organization: Organization) -> None:
     start(organization)
 
 
-def made(organization: Organization, name: str) -> tuple[StepAnswer, int]:
+def made(organization: Organization, name: str) -> tuple[StepResponse, int]:
     """Make an asset, and say of which generation it is."""
     answer = organization.step(name, wait_s=20.0)
     assert answer.outcome == "execute", answer

@@ -7,7 +7,7 @@ from pathlib import Path
 import trio
 
 from api_calls import solo
-from comity.node.client import LaunchedStep, LaunchForm, OutputForm, StandingsForm
+from comity.node.client import LaunchRequest, LaunchStepSpec, OutputSpec, RunStatusRequest
 from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from page_visits import CONTEXT
@@ -22,9 +22,11 @@ unless { context.ticket };
 
 async def test_a_held_run_goes_on_with_a_ticket_that_is_signed_in_a_terminal(place: Path) -> None:
     async with solo(place, policy=policy_body(RULES + TICKETED)) as house:
-        steps = [LaunchedStep("survival", [OutputForm("survival")])]
+        steps = [LaunchStepSpec("survival", [OutputSpec("survival")])]
         code = sha256(b"code").hex()
-        clicked = LaunchForm("dagster", "r7", "study", code, steps, context=CONTEXT, holds=True, wait_s=0.5)
+        clicked = LaunchRequest(
+            "dagster", "r7", "study", code, steps, context=CONTEXT, holds=True, wait_s=0.5
+        )
         await house.ask(lambda client: client.launch(clicked))
 
         def signed() -> None:
@@ -41,6 +43,6 @@ async def test_a_held_run_goes_on_with_a_ticket_that_is_signed_in_a_terminal(pla
             assert "for run r7, which will now resume" in comity(*words, "--run", "r7").output
 
         await trio.to_thread.run_sync(signed)
-        (said,) = await house.ask(lambda client: client.standings(StandingsForm(["r7"])))
+        (said,) = await house.ask(lambda client: client.standings(RunStatusRequest(["r7"])))
         assert said.standing == "ready"
         assert said.ticket

@@ -33,12 +33,18 @@ from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.coalition_file import parse_coalition
 from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.coalition.epoch_view import policies_of
-from comity.node.coalition.invitation_code import Code, format_code, parse_code, seed_of
+from comity.node.coalition.invitation_code import InvitationCode, format_code, parse_code, seed_of
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
-from comity.node.coalition.invitation_messages import Answer, Founders, Introduction, Request, unpacked
+from comity.node.coalition.invitation_messages import (
+    Founders,
+    InviteeRequest,
+    InviterResponse,
+    SignedCard,
+    unpacked,
+)
 from comity.node.coalition.memberships import memberships
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity_process import DEVNULL, PIPE, ComityProcess
@@ -47,7 +53,7 @@ from houses import card_of, draft, environment, hand_of, join, make_member, shor
 from ports import free_ports
 
 WAIT_S = 90.0
-CODE = Code(bytes(32), None, ("/ip4/127.0.0.1/tcp/1",), bytes(16), 1_000, bytes(16))
+CODE = InvitationCode(bytes(32), None, ("/ip4/127.0.0.1/tcp/1",), bytes(16), 1_000, bytes(16))
 
 
 @dataclass
@@ -95,13 +101,13 @@ class Town:
     place: Path
     stack: ExitStack = field(default_factory=ExitStack)
 
-    def member(self, name: str, *, has_port: bool = False) -> Home:
+    def member(self, name: str, *, has_port: bool = False) -> NodeDirectory:
         """An organization with a coalition of one, as after `comity init`."""
         home = make_member(self.place, f"{name}.example", listen=f"127.0.0.1:{free_ports(1)[0] * has_port}")
         join(sign(draft([home]), home), home)
         return home
 
-    def run(self, home: Home, *words: object, terminal: bool = False) -> Running:
+    def run(self, home: NodeDirectory, *words: object, terminal: bool = False) -> Running:
         keyboard, stdin = pty.openpty() if terminal else (None, DEVNULL)
         typed = [*map(str, words), "--home", str(home.path)]
         # Nobody reads a node's log, so it would fill a pipe.
@@ -114,13 +120,13 @@ class Town:
             self.stack.callback(os.close, descriptor)
         return Running(process, keyboard)
 
-    def start(self, *homes: Home) -> list[Running]:
+    def start(self, *homes: NodeDirectory) -> list[Running]:
         nodes = [self.run(home, "node", "start") for home in homes]
         for node in nodes:
             node.until("is ready")
         return nodes
 
-    def script(self, home: Home, other: Home, *words: object) -> Running:
+    def script(self, home: NodeDirectory, other: NodeDirectory, *words: object) -> Running:
         return self.run(home, "coalition", *words, "--expect-key", key_of(other), "--json")
 
 
@@ -130,11 +136,11 @@ def town() -> Iterator[Town]:
         yield Town(place, stack)
 
 
-def key_of(home: Home) -> str:
+def key_of(home: NodeDirectory) -> str:
     return card_of(home).organization_key.value.hex()
 
 
-def study_of(home: Home) -> Any:
+def study_of(home: NodeDirectory) -> Any:
     return next((each for each in memberships(home) if each.file.name == "study"), None)
 
 
@@ -145,21 +151,21 @@ def wait_for(condition: Callable[[], object]) -> None:
         select.select([], [], [], 0.1)
 
 
-def sees(home: Home, other: Home) -> bool:
+def sees(home: NodeDirectory, other: NodeDirectory) -> bool:
     members = hand_of(home).within(study_of(home).file.coalition).reader().status()["members"]
     return any(each["connected"] and each["member"] == card_of(other).member for each in members)
 
 
-def ask(code: Code, request: Request | bytes, stage: str = "") -> Answer:
+def ask(code: InvitationCode, request: InviteeRequest | bytes, stage: str = "") -> InviterResponse:
     """Send a request as the holder of a code, once or until the answer has a stage."""
     data = request if isinstance(request, bytes) else msgspec.msgpack.encode(request)
 
-    async def asked() -> Answer:
+    async def asked() -> InviterResponse:
         async with visit(seed_of(code.secret), code.host_key, code.addresses, code.via_key) as send:
             with trio.fail_after(WAIT_S):
                 while stage not in (
                     "",
-                    (answer := unpacked(await send(data, timeout_s=WAIT_S), Answer)).stage,
+                    (answer := unpacked(await send(data, timeout_s=WAIT_S), InviterResponse)).stage,
                 ):
                     assert answer.stage == "waiting"
                 return answer
@@ -167,13 +173,15 @@ def ask(code: Code, request: Request | bytes, stage: str = "") -> Answer:
     return trio.run(asked)
 
 
-def context_of(code: Code) -> bytes:
+def context_of(code: InvitationCode) -> bytes:
     return guest_key(seed_of(code.secret)) + code.host_key
 
 
-def introduced(code: Code, home: Home, signer: Home | None = None) -> Request:
+def introduced(
+    code: InvitationCode, home: NodeDirectory, signer: NodeDirectory | None = None
+) -> InviteeRequest:
     key = hand_of(signer or home).organization(None, None).signer
-    return Request(Introduction.of(card_of(home), key, context_of(code)))
+    return InviteeRequest(SignedCard.of(card_of(home), key, context_of(code)))
 
 
 STUDY = ("invite", "--name", "study", "--asset", "partner_export")
@@ -264,15 +272,15 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
     )
     # Cards are public, so the thief can send the institute's.
     for request in (b"\xc1", bytes(40_000), introduced(code, institute, signer=thief)):
-        assert ask(code, request) == Answer("unreadable")
+        assert ask(code, request) == InviterResponse("unreadable")
     offer = ask(code, introduced(code, institute), "offered").offer
-    assert ask(code, introduced(code, thief)) == Answer("used")
+    assert ask(code, introduced(code, thief)) == InviterResponse("used")
     assert offer is not None
     file, own = parse_coalition(offer.file), card_of(institute)
     assert file.draft is not None
     assert [each.value for each in file.draft.signatures] == [bytes(64)]
     assert _checked(offer, code, context_of(code), own)[0] == card_of(clinic)
-    forged = Introduction(offer.inviter.card, introduced(code, clinic).newcomer.proof)
+    forged = SignedCard(offer.inviter.card, introduced(code, clinic).newcomer.proof)
     for problem, changed in {
         "fingerprint": (offer, msgspec.structs.replace(code, fingerprint=bytes(16)), context_of(code), own),
         "details from your card": (
@@ -287,7 +295,7 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
             _checked(*changed)
     inviter.process.kill()
     inviter.process.wait()
-    assert ask(code, introduced(code, institute)) == Answer("withdrawn")
+    assert ask(code, introduced(code, institute)) == InviterResponse("withdrawn")
 
     inviter = town.script(clinic, institute, *STUDY)
     stolen = town.script(thief, clinic, "join", inviter.code())
@@ -297,11 +305,11 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
     assert len(list(clinic.invitations.glob("*/offer"))) == 1
 
 
-def named(*homes: Home) -> list[str]:
+def named(*homes: NodeDirectory) -> list[str]:
     return [f"--member={card_of(home).member}" for home in homes]
 
 
-def fingerprint_of(*homes: Home) -> str:
+def fingerprint_of(*homes: NodeDirectory) -> str:
     return comity("coalition", "fingerprint", *(home.card for home in homes)).output.strip()
 
 
@@ -350,7 +358,7 @@ PATIENTS = pd.DataFrame(
 class Project:
     """An organization's folder, with its node and a script."""
 
-    home: Home
+    home: NodeDirectory
     monkeypatch: pytest.MonkeyPatch
 
     @property
@@ -391,7 +399,9 @@ class Project:
 def test_both_founders_list_their_exports_as_the_messages_say(
     town: Town, own: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clinic, institute = (Project(Home(town.place / name), monkeypatch) for name in ("clinic", "institute"))
+    clinic, institute = (
+        Project(NodeDirectory(town.place / name), monkeypatch) for name in ("clinic", "institute")
+    )
     for side in (clinic, institute):
         side.folder.mkdir()
         member, address = f"{side.home.path.name}.example", f"127.0.0.1:{free_ports(1)[0]}"
@@ -439,7 +449,7 @@ def test_six_homes_found_a_coalition_with_three_commands_each(
     town: Town, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(town.place)
-    homes = [Home(town.place / f"m{number}") for number in range(6)]
+    homes = [NodeDirectory(town.place / f"m{number}") for number in range(6)]
     for home, address in zip(homes, [f"127.0.0.1:{free_ports(1)[0]}", *["none"] * 5], strict=True):
         comity("init", f"{home.path.name}.example", "--address", address, "--home", home.path)
     town.start(*homes)

@@ -11,7 +11,7 @@ import pytest
 from answer_types import differences
 from api_calls import equip, make, solo, step, submit
 from audited import run
-from comity.node.client.responses import IntentStanding
+from comity.node.client.responses import IntentStatus
 from manual.reference.json import PRINTED, page
 from surface import fields_said
 
@@ -20,7 +20,7 @@ def test_the_page_has_every_standing_and_the_fields_of_every_command() -> None:
     standings = page().partition("## Intent statuses")[2].partition("\n## ")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", standings, re.MULTILINE)) == {
         "standing",
-        *get_args(IntentStanding),
+        *get_args(IntentStatus),
     }
     assert all(fields_said(command) for command in PRINTED)
 

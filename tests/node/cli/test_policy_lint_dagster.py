@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.client.export_detection import MadeTable, sign_of_leaving
+from comity.node.client.export_detection import ProjectAsset, sign_of_leaving
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import additions, proposed_files, write_missing
 from comity.node.coalition.policy_project_comparison import ProjectComparison
@@ -12,7 +12,7 @@ from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.sql_tracing.selected_columns import find_selected_columns
 from command_line import comity
 
-PEOPLE = MadeTable("people", columns=["email", "ward"])
+PEOPLE = ProjectAsset("people", columns=["email", "ward"])
 
 
 def propose(folder, tables, external=(), lines=""):
@@ -31,7 +31,10 @@ def lint(source, *tables):
 @pytest.mark.parametrize(("external", "fallback"), [((), "*/**"), (("crm/users",), "*/*")])
 def test_proposal_has_one_entry_per_prefix_and_export(tmp_path, external, fallback):
     names = ("a", "external_ids", "marts/a", "marts/x/b", "marts/external/c", "raw/external/d")
-    tables = [*(MadeTable(name, columns=["email"]) for name in names), MadeTable("e", schema="outbound")]
+    tables = [
+        *(ProjectAsset(name, columns=["email"]) for name in names),
+        ProjectAsset("e", schema="outbound"),
+    ]
     source = propose(tmp_path, tables, external)
     assert {entry.pattern: entry.data_class for entry in source.policy.assets} == {
         **dict.fromkeys(("*/e", "*/marts/external/c", "*/marts/external/**", "*/exports/**"), "outgoing"),
@@ -52,21 +55,21 @@ def test_large_proposal_is_summarized(tmp_path):
 
 def test_proposal_matches_no_external_asset(tmp_path):
     written, external = ("a", "x/b", "x/y/c", "x/y/z/d", "external/e"), ("f", "x/y/g", "external/h")
-    policy = propose(tmp_path, list(map(MadeTable, written)), external).policy
+    policy = propose(tmp_path, list(map(ProjectAsset, written)), external).policy
     assert tuple(name for name in (*written, *external) if policy.entry_for(f"a.example/{name}")) == written
 
 
 def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path):
-    export = MadeTable("partner_export", parents=["people"])
+    export = ProjectAsset("partner_export", parents=["people"])
     source = propose(tmp_path, [PEOPLE, export], lines='keep = ["ward", "login"]\nwithhold = ["email"]')
     assert lint(source, PEOPLE, export) == {}
     assert "renamed" not in lint(source, PEOPLE)["entry_stale"]
-    problems = lint(source, PEOPLE, MadeTable("acme", parents=["people"]))
+    problems = lint(source, PEOPLE, ProjectAsset("acme", parents=["people"]))
     assert "renamed" not in problems["entry_stale"]
-    same_columns = MadeTable("acme", parents=["people"], columns=["ward", "login", "email"])
+    same_columns = ProjectAsset("acme", parents=["people"], columns=["ward", "login", "email"])
     assert "likely renamed to acme" in lint(source, PEOPLE, same_columns)["entry_stale"]
     assert "may have personal columns (email)" in problems["asset_unclassified"]
-    wider = MadeTable(
+    wider = ProjectAsset(
         "partner_export",
         parents=["people"],
         selected=["*", "WARD", "email", "login", "age"],
@@ -85,15 +88,15 @@ def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path
     ],
 )
 def test_an_asset_is_the_rename_of_at_most_one_entry(tmp_path, old, new, renamed):
-    source = propose(tmp_path, [PEOPLE, *(MadeTable(f"shop/marts/{name}") for name in old)])
-    tables = [PEOPLE, MadeTable(f"shop/marts/{new}", parents=["people"])]
+    source = propose(tmp_path, [PEOPLE, *(ProjectAsset(f"shop/marts/{name}") for name in old)])
+    tables = [PEOPLE, ProjectAsset(f"shop/marts/{new}", parents=["people"])]
     problems = ProjectComparison(source, tables, (), "a.example").find_problems()
     patterns = [problem["message"].split()[1] for problem in problems if "renamed" in problem["hint"]]
     assert patterns == [f"*/shop/marts/{name}" for name in renamed]
 
 
 def test_a_retired_entry_is_reported_only_if_its_asset_exists(tmp_path):
-    export, file = MadeTable("partner_export"), tmp_path / "policy.toml"
+    export, file = ProjectAsset("partner_export"), tmp_path / "policy.toml"
     propose(tmp_path, [export], lines="keep = []")
     file.write_text(
         file.read_text().replace('[]\ndata_class = "outgoing"', '[]\ndata_class = "internal/retired"')
@@ -120,7 +123,7 @@ def test_selected_columns_come_from_sql(sql, columns):
 
 @pytest.mark.slow
 def test_lint_loads_every_code_location(tmp_path):
-    propose(tmp_path / "comity", [PEOPLE, MadeTable("partner_export")])
+    propose(tmp_path / "comity", [PEOPLE, ProjectAsset("partner_export")])
     (tmp_path / "workspace.yaml").write_text("load_from:\n  - python_file: a.py\n  - python_file: b.py\n")
     asset = "import dagster as dg\n@dg.asset(deps={})\ndef {}():\n    return load()[['email']]\n"
     (tmp_path / "a.py").write_text(asset.format([], "people"))

@@ -11,7 +11,7 @@ import typer
 import comity
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions
 from comity.node.coalition.entry_settings import PERSONAL_RULE
-from comity.node.coalition.policy_edits import PolicyText
+from comity.node.coalition.policy_edits import PolicyEditor
 from comity.protocol.serialization.toml_document import parse_toml
 from studies import NORTH, policy, studies
 from warehouse_clinic import step
@@ -115,7 +115,7 @@ born = "year"
 
 [sentences]
 """
-    edited = PolicyText(parse_toml(text, 10_000, "policy.toml"))
+    edited = PolicyEditor(parse_toml(text, 10_000, "policy.toml"))
     edited.decide("a.example/out/x", {"keep": ['say "hi"'], "mask": ["phone"], "withhold": ["ssn"]})
     own, wide = tomllib.loads(edited.document.text)["assets"]
     assert wide == tomllib.loads(text)["assets"][0]

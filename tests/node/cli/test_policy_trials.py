@@ -8,7 +8,7 @@ import pytest
 
 from api_calls import make, released, solo, step, submit
 from audited import run
-from comity.node.client import ActuationForm, StartForm, WithheldForm
+from comity.node.client import MaterializationRequest, StartRequest, WithheldData
 from world import NORTH, SOUTH
 
 pytestmark = pytest.mark.slow
@@ -113,9 +113,9 @@ async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
         await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
         answer = await submit(house, step("released", "patients", purpose="survival_study"))
         (output,) = answer.outputs
-        started = await house.ask(lambda client: client.start(StartForm(answer.intent, output.asset)))
+        started = await house.ask(lambda client: client.start(StartRequest(answer.intent, output.asset)))
         values = [str(value) for value in range(12)]
-        form = ActuationForm(
+        form = MaterializationRequest(
             answer.intent,
             started.start,
             output.asset,
@@ -123,7 +123,7 @@ async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
             size=1,
             media_type="text/csv",
             columns=output.columns,
-            withheld=[WithheldForm("min_group_rows", "inst", 20, values)],
+            withheld=[WithheldData("min_group_rows", "inst", 20, values)],
         )
         await house.ask(lambda client: client.actuate(form))
         listed = (await run(house, "withheld", "released", "--json")).json

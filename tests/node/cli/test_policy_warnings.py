@@ -13,10 +13,10 @@ from audited import run
 from comity.node.cli.membership.coalition_output import say_changes
 from comity.node.cli.terminal.output import Console
 from comity.node.client import NodeClient
-from comity.node.client.governance_schemas import DecisionTrialAnswer, OutdatedAsset
+from comity.node.client.governance_schemas import DecisionTrialResponse, OutdatedAsset
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.name_warnings import misspelt_assets
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import make_member
@@ -29,7 +29,7 @@ MEANT = "did you mean clinic-north.example/**?"
 
 
 @pytest.fixture
-def homes(place: Path) -> dict[str, Home]:
+def homes(place: Path) -> dict[str, NodeDirectory]:
     comity("policy", "template", place / "site")
     write(place, "*/patients", "*/**")
     ports = {NORTH: 4001, SOUTH: 4002, UNI: 4003}
@@ -51,7 +51,7 @@ def write(place: Path, *patterns: str) -> Path:
     return place / "site/policy.toml"
 
 
-def found(place: Path, homes: dict[str, Home]) -> Any:
+def found(place: Path, homes: dict[str, NodeDirectory]) -> Any:
     """Found a coalition of two by the policy. Returns what its drafter was told."""
     said = comity(
         *("coalition", "new", "--name", "study", "--home", homes[NORTH].path, "--json", "--force"),
@@ -64,7 +64,7 @@ def found(place: Path, homes: dict[str, Home]) -> Any:
 
 @pytest.mark.slow
 def test_a_misspelt_member_is_named_by_every_command_that_sees_it(
-    place: Path, homes: dict[str, Home]
+    place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     policy = write(place, "clinic-nord.example/**")
     cards = ("--card", homes[NORTH].card, "--card", homes[SOUTH].card)
@@ -88,7 +88,7 @@ def test_a_misspelt_member_is_named_by_every_command_that_sees_it(
     assert f"{policy}:3:1: warning: assets[0].pattern: {MISSPELT}" in published
 
 
-def test_without_members_the_lint_says_how_to_name_them(place: Path, homes: dict[str, Home]) -> None:
+def test_without_members_the_lint_says_how_to_name_them(place: Path, homes: dict[str, NodeDirectory]) -> None:
     policy = write(place, "clinic-nord.example/**", "*/**", "*/patients", "visits")
     bare = comity("policy", "lint", policy, "--json").json
     assert [each["code"] for each in bare["names"]] == ["pattern_behind", "pattern_unmatched"]
@@ -100,7 +100,9 @@ def test_without_members_the_lint_says_how_to_name_them(place: Path, homes: dict
     )
 
 
-def test_a_path_that_is_nearly_that_of_a_known_asset_is_named(place: Path, homes: dict[str, Home]) -> None:
+def test_a_path_that_is_nearly_that_of_a_known_asset_is_named(
+    place: Path, homes: dict[str, NodeDirectory]
+) -> None:
     known = [f"{NORTH}/{path}" for path in ("visits", "patients", "reports/daily", "orders_2025", "marts/a")]
 
     def meant(*patterns: str) -> list[str]:
@@ -125,7 +127,7 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
 ) -> None:
     (place / "site").mkdir()
     policy = write(place, "*/plain/vists")
-    found = DecisionTrialAnswer(0, outdated=[OutdatedAsset(f"{NORTH}/plain/a", ["name"], [SOUTH])])
+    found = DecisionTrialResponse(0, outdated=[OutdatedAsset(f"{NORTH}/plain/a", ["name"], [SOUTH])])
     monkeypatch.setattr(NodeClient, "try_decisions", lambda *_: found)
     async with solo(place) as house:
         await submit(house, step("plain/visits"))
@@ -140,7 +142,7 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
 
 @pytest.mark.slow
 def test_members_that_come_and_assets_that_will_be_are_no_mistake(
-    place: Path, homes: dict[str, Home]
+    place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     policy = write(place, f"{NORTH}/raw/**", "*/later", f"{SOUTH}/**", "*/**")
     assert found(place, homes) == []
@@ -162,7 +164,7 @@ def test_members_that_come_and_assets_that_will_be_are_no_mistake(
 
 
 def test_members_that_sign_are_warned_of_a_policy_that_refuses_everything(
-    place: Path, homes: dict[str, Home]
+    place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     write(place, "*/**")
     rules = place / "site/policy.cedar"
@@ -179,7 +181,7 @@ def test_members_that_sign_are_warned_of_a_policy_that_refuses_everything(
 
 @pytest.mark.slow
 def test_another_coalition_of_the_same_name_is_not_signed_in_a_home_that_has_one(
-    place: Path, homes: dict[str, Home]
+    place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     found(place, homes)
     north = ("--home", homes[NORTH].path)
@@ -193,7 +195,9 @@ def test_another_coalition_of_the_same_name_is_not_signed_in_a_home_that_has_one
     assert (place / "co.toml").read_bytes() == before
 
 
-def test_an_owners_rules_are_held_against_what_is_in_force(place: Path, homes: dict[str, Home]) -> None:
+def test_an_owners_rules_are_held_against_what_is_in_force(
+    place: Path, homes: dict[str, NodeDirectory]
+) -> None:
     write(place, "*/patients")
     found(place, homes)
     comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)

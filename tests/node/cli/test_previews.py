@@ -9,7 +9,7 @@ from typing import Any
 
 from api_calls import make, solo, step, submit
 from audited import run
-from comity.node.client import VerificationForm
+from comity.node.client import VerificationRequest
 from comity.node.node_dir.worker_tokens import issue, list_tokens
 from command_line import Said
 from houses import RunningHouse
@@ -89,6 +89,6 @@ async def test_a_preview_in_which_a_check_failed_has_not_passed(place: Path) -> 
         answer = await submit(house, step("plain/a", credential="preview/pr-1"))
         await make(house, answer, b"a")
         made = (await house.ask(lambda client: client.why(answer.intent), "reader"))["intents"][0]["work"][-1]
-        failed = VerificationForm(made["record"], "failed")
+        failed = VerificationRequest(made["record"], "failed")
         await house.ask(lambda client: client.verify_version(failed), "operator")
         assert "preview/pr-1 has not passed: " in (await typed(house, "accept", "pr-1", status=2)).errors

@@ -14,9 +14,9 @@ import trio
 from agents import configure
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import issue, token_of
-from comity.node.notify.health_changes import LASTING_S, HealthChanges
+from comity.node.notify.health_changes import LASTING_S, HealthChangeDetector
 from comity.node.signing.context import now
 from command_line import comity
 from metrics_read import scraped
@@ -129,7 +129,7 @@ def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
     first, _ = person(north, "officer/1", "--action", "approve", "--asset", "a/**", "--days", "60")
     person(north, "officer/2", "--days", "3")
     north.comity("waive", "--asset", "result")
-    token = issue(Home(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
+    token = issue(NodeDirectory(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
     clock.day = 100
     assert set(problems(north)) == {"officer/1", f"{NORTH}/result", "etl-1"}
     doctor = north.comity("node", "doctor")["checks"]
@@ -141,7 +141,7 @@ def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
     changed = {"credential", "state", "replaced_at", "not_before", "not_after", "previous", "salt"}
     assert {name for name in old if old[name] != new[name]} <= changed
     assert round((new["not_after"] - new["not_before"]) / DAY_S) == 60
-    assert token_of(Home(north.home), token.encode()).ends == done["etl-1"]["until"]
+    assert token_of(NodeDirectory(north.home), token.encode()).ends == done["etl-1"]["until"]
     assert set(problems(north)) == {f"{NORTH}/result"}
     assert list(renewed(north, "--let-end", "result")) == [f"{NORTH}/result"]
     assert problems(north) == {}
@@ -326,17 +326,17 @@ def test_a_named_credential_stands_for_its_renewal(north, clock):
 
 
 def test_webhook_and_metrics_have_the_problem_of_the_status(here, north):
-    issue(Home(north.home), "etl-1", ("*/**",), "production", now() - 90 * DAY_S, now() - DAY_S)
+    issue(NodeDirectory(north.home), "etl-1", ("*/**",), "production", now() - 90 * DAY_S, now() - DAY_S)
     with receiver() as hook:
         configure(north, notify_webhook=hook.url)
         here.restart(north)
         event = json.loads(hook.told.get(timeout=30)[1])
     assert (event["event"], event["assets"], event["problems"]) == ("health", [], [problems(north)["etl-1"]])
-    assert trio.run(scraped, Home(north.home))["comity_problems", (("check", "workers"),)] == 1
+    assert trio.run(scraped, NodeDirectory(north.home))["comity_problems", (("check", "workers"),)] == 1
 
 
 def test_the_webhook_hears_of_ends_at_once_and_of_lasting_outages():
     ended, away = ({"check": check, "about": ""} for check in ("credentials", "peer"))
-    changes = HealthChanges()
+    changes = HealthChangeDetector()
     looks = [([], 0), ([away], 5), ([ended, away], 10), ([ended, away], 5 + LASTING_S), ([], 300), ([], 400)]
     assert [changes.news(*look) for look in looks] == [None, None, [ended], [ended, away], [], None]

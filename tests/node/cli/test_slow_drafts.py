@@ -9,11 +9,11 @@ import pytest
 
 import houses
 from api_calls import equip, make, step, submit, submit_record
-from comity.node.client import ReadForm
+from comity.node.client import ReadRequest
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.limits import LEASE_S, SIGNING_S_MAX
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.toml_values import date_of
@@ -22,7 +22,7 @@ from houses import card_of, found, hand_of, inhabited, make_member, sign
 from world import NORTH, SOUTH
 
 
-def drafted(home: Home, at: int, *newcomers: Card) -> CoalitionFile:
+def drafted(home: NodeDirectory, at: int, *newcomers: Card) -> CoalitionFile:
     """The next epoch, signed by its drafter."""
     held = read_coalition(home.coalition)
     author = hand_of(home).organization(None, held.coalition)
@@ -67,6 +67,6 @@ async def test_data_made_since_a_slow_draft_is_read_and_is_an_input(
         await submit_record(house, epoch)
         await house.until(lambda status: status["epoch"] == 1)
 
-        form = ReadForm("", "plain/a", sha256(b"a").hex(), 1)
+        form = ReadRequest("", "plain/a", sha256(b"a").hex(), 1)
         assert (await house.ask(lambda client: client.read(form))).admitted
         assert (await submit(house, step("plain/b", "plain/a", run="run-2"))).outcome == "execute"

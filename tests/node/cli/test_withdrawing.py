@@ -9,7 +9,7 @@ import pytest
 
 from audited import run
 from comity.node.cli.terminal.formatting import when
-from comity.node.client import NotPermittedError, StartForm
+from comity.node.client import NotPermittedError, StartRequest
 from comity.protocol.serialization.envelope import decode_record
 from command_line import comity
 from houses import RunningHouse
@@ -59,7 +59,7 @@ async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> No
         # What was permitted with it, and has not begun, does not begin where that is known.
         await north.ask(lambda client: client.record(said["withdrawn"][0]["record"]), "reader")
         with pytest.raises(NotPermittedError, match="invalidates the permit"):
-            await north.ask(lambda client: client.start(StartForm(answer.intent, answer.outputs[0].asset)))
+            await north.ask(lambda client: client.start(StartRequest(answer.intent, answer.outputs[0].asset)))
         assert "Nothing to withdraw" in (await run(south, *words, "--withdraw", status=2)).errors
 
 

@@ -16,8 +16,9 @@ import pytest
 
 from comity.node import client as client_module
 from comity.node.client import (
-    AnswerInvalidError,
-    FormInvalidError,
+    InvalidRequestError,
+    InvalidResponseError,
+    InvalidTokenError,
     NodeClient,
     NodeError,
     NodeFaultError,
@@ -29,18 +30,17 @@ from comity.node.client import (
     NotFoundError,
     NotPermittedError,
     RoleForbiddenError,
-    StartForm,
-    StepAnswer,
-    StepForm,
-    TokenWrongError,
+    StartRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.client.launch_schemas import continuation_of, continues
-from comity.node.client.step_schemas import OutputForm
+from comity.node.client.step_schemas import OutputSpec
 from comity.node.os_utils.process_lock import LOCK_FILE
 from comity.protocol.errors import ComityError, ConfigError, TransportError
 from fake_node import FakeNode, Refusal, execute, fake_home, intent_of
 
-FORM = StepForm("dagster", "run", "released", "job", "c0" * 32, [OutputForm("released")])
+FORM = StepRequest("dagster", "run", "released", "job", "c0" * 32, [OutputSpec("released")])
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_forms_travel_whole_and_come_back_typed(node: FakeNode, client: NodeClie
     assert client.step(answer.intent, wait_s=1.5) == answer
     assert node.calls[-1][0] == "/v1/steps/:wait_s=1.5"
     assert client.explain(FORM).outcome == "execute"
-    assert client.start(StartForm(answer.intent, "released")).attempt == 1
+    assert client.start(StartRequest(answer.intent, "released")).attempt == 1
     assert client.partner_assets() == []
 
 
@@ -117,7 +117,7 @@ def test_a_node_that_is_starting_is_not_said_to_be_missing(home: Path, client: N
 
 
 def test_a_wrong_token_is_told_from_everything_else(node: FakeNode) -> None:
-    with pytest.raises(TokenWrongError) as raised:
+    with pytest.raises(InvalidTokenError) as raised:
         NodeClient(node.socket, "4711-token").submit_step(FORM)
     assert "Reload it" in raised.value.hint
     assert "4711" not in str(raised.value)
@@ -141,17 +141,17 @@ def test_the_token_is_not_shown(home: Path) -> None:
         (409, "permit_expired", NotPermittedError),
         (409, "adverse_held", NotPermittedError),
         (409, "not_a_member", NotAMemberError),
-        (422, "form_invalid", FormInvalidError),
+        (422, "form_invalid", InvalidRequestError),
         (503, "no_quorum", NoQuorumError),
         (503, "starting", NoQuorumError),
         (500, "disk_full", NodeFaultError),
-        (418, "", AnswerInvalidError),
+        (418, "", InvalidResponseError),
     ],
 )
 def test_each_problem_has_its_error(
     node: FakeNode, client: NodeClient, status: int, code: str, kind: type[NodeError]
 ) -> None:
-    def fails(form: StepForm) -> StepAnswer:
+    def fails(form: StepRequest) -> StepResponse:
         raise Refusal(status, code, "What went wrong.", "What to do.")
 
     node.otherwise = fails
@@ -188,20 +188,20 @@ def test_an_answer_that_is_not_the_promised_form_is_an_error(
     node: FakeNode, client: NodeClient, answer: bytes
 ) -> None:
     node.raw = answer
-    with pytest.raises(AnswerInvalidError):
+    with pytest.raises(InvalidResponseError):
         client.submit_step(FORM)
 
 
 def test_what_is_unknown_in_an_answer_is_ignored(node: FakeNode, client: NodeClient) -> None:
     node.raw = b'{"intent": "aa", "outcome": "held", "from_a_later_version": [1, 2.5, null]}'
-    assert client.submit_step(FORM) == StepAnswer("aa", "held")
+    assert client.submit_step(FORM) == StepResponse("aa", "held")
 
 
 def test_an_answer_has_a_bound(node: FakeNode, client: NodeClient, monkeypatch: pytest.MonkeyPatch) -> None:
     node.raw = msgspec.json.encode(["x" * 1_000])
     assert client.status() == ["x" * 1_000]
     monkeypatch.setattr(NodeClient._exchange, "__defaults__", (0.0, 1_003, None))
-    with pytest.raises(AnswerInvalidError, match="larger than 1003 bytes"):
+    with pytest.raises(InvalidResponseError, match="larger than 1003 bytes"):
         client.status()
 
 
@@ -237,10 +237,10 @@ def test_a_node_that_never_answers_is_given_up(home: Path) -> None:
 @pytest.mark.parametrize(
     ("answer", "kind"),
     [
-        (b"", AnswerInvalidError),
-        (b"no HTTP at all\r\n\r\n", AnswerInvalidError),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n1", AnswerInvalidError),
-        (b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 200, AnswerInvalidError),
+        (b"", InvalidResponseError),
+        (b"no HTTP at all\r\n\r\n", InvalidResponseError),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n1", InvalidResponseError),
+        (b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 200, InvalidResponseError),
     ],
 )
 def test_a_broken_answer_is_an_error_with_a_name(home: Path, answer: bytes, kind: type[NodeError]) -> None:
@@ -258,7 +258,7 @@ def test_a_broken_answer_is_an_error_with_a_name(home: Path, answer: bytes, kind
 
 def test_a_wait_has_a_bound(client: NodeClient) -> None:
     for wait_s in (-1.0, 601.0, float("nan")):
-        with pytest.raises(FormInvalidError, match="must be between 0 and 600 s"):
+        with pytest.raises(InvalidRequestError, match="must be between 0 and 600 s"):
             client.step("aa", wait_s=wait_s)
 
 

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.node.launching import dagster_webserver as module
-from comity.node.launching.dagster_webserver import Launch, OrchestratorError, Place, Webserver
+from comity.node.launching.dagster_webserver import JobLocation, Launch, OrchestratorError, Webserver
 from comity.node.node_dir.keystore import companion, create_key
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
@@ -30,7 +30,7 @@ from world import NORTH
 Answer = Callable[[dict[str, Any]], tuple[int, bytes]]
 
 PAGE = Path(__file__).parents[3] / "docs" / "launch.md"
-PLACE = Place("north", "__repository__", "study")
+PLACE = JobLocation("north", "__repository__", "study")
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
@@ -63,7 +63,7 @@ def data(value: Any) -> Answer:
     return lambda _: (200, json.dumps({"data": value}).encode())
 
 
-def locations(*places: Place) -> Answer:
+def locations(*places: JobLocation) -> Answer:
     nodes = [
         {"name": each.repository, "location": {"name": each.location}, "jobs": [{"name": each.job}]}
         for each in places
@@ -84,7 +84,7 @@ def test_nobody_listens() -> None:
 
 
 def test_a_job_is_found_where_it_is() -> None:
-    other = Place("south", "__repository__", "study")
+    other = JobLocation("south", "__repository__", "study")
     with webserver(locations(PLACE)) as (web, asked):
         assert web.find("study") == PLACE
         path, headers, _ = asked[0]

@@ -20,10 +20,10 @@ from comity.node.coalition.coalition_file import (
 )
 from comity.node.coalition.epoch_signing import certify, sign_draft
 from comity.node.coalition.file_verification import require_joinable, verified
-from comity.node.coalition.merging import Copy, _governing, merge_copies
+from comity.node.coalition.merging import CoalitionFileCopy, _governing, merge_copies
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.maintenance.joining import merged_records
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import Commit
 from comity.protocol.errors import ConfigError
 from command_line import comity
@@ -34,22 +34,22 @@ NOW = int(time.time())
 
 
 @pytest.fixture
-def homes(place: Path) -> dict[str, Home]:
+def homes(place: Path) -> dict[str, NodeDirectory]:
     return {member: make_member(place, member) for member in FOUR}
 
 
-def copies(*files: CoalitionFile) -> list[Copy]:
-    return [Copy(f"copy-{number}.toml", file) for number, file in enumerate(files)]
+def copies(*files: CoalitionFile) -> list[CoalitionFileCopy]:
+    return [CoalitionFileCopy(f"copy-{number}.toml", file) for number, file in enumerate(files)]
 
 
-def signed_apart(homes: dict[str, Home]) -> list[CoalitionFile]:
+def signed_apart(homes: dict[str, NodeDirectory]) -> list[CoalitionFile]:
     """One draft, and a copy of it for each member, signed by that member alone (and its drafter)."""
     file = draft(list(homes.values()))
     return [sign(file, home, NOW) for home in homes.values()]
 
 
 @pytest.mark.slow
-def test_copies_that_were_signed_side_by_side_are_one_coalition(homes: dict[str, Home]) -> None:
+def test_copies_that_were_signed_side_by_side_are_one_coalition(homes: dict[str, NodeDirectory]) -> None:
     apart = signed_apart(homes)
     merged = merge_copies(copies(*apart))
     _, standing = verified(merged)
@@ -69,7 +69,7 @@ def test_copies_that_were_signed_side_by_side_are_one_coalition(homes: dict[str,
     assert format_coalition(merge_copies(copies(half, *apart[1:], merged))) == format_coalition(merged)
 
 
-def test_one_copy_may_be_complete_already(homes: dict[str, Home]) -> None:
+def test_one_copy_may_be_complete_already(homes: dict[str, NodeDirectory]) -> None:
     """A member that signed late hands in a draft of what the others have founded."""
     first, *others = signed_apart(homes)
     whole = merge_copies(copies(first, *others))
@@ -78,7 +78,7 @@ def test_one_copy_may_be_complete_already(homes: dict[str, Home]) -> None:
 
 
 @pytest.mark.slow
-def test_a_member_that_signs_two_copies_has_one_certificate(homes: dict[str, Home]) -> None:
+def test_a_member_that_signs_two_copies_has_one_certificate(homes: dict[str, NodeDirectory]) -> None:
     """Two of one number would be rivals, and its node would have none."""
     file = draft(list(homes.values()))
     north, *others = homes.values()
@@ -91,7 +91,7 @@ def test_a_member_that_signs_two_copies_has_one_certificate(homes: dict[str, Hom
     require_joinable(whole, card_of(north), NOW + 120)
 
 
-def test_different_drafts_are_not_merged(homes: dict[str, Home]) -> None:
+def test_different_drafts_are_not_merged(homes: dict[str, NodeDirectory]) -> None:
     one = draft(list(homes.values()))
     other = draft(list(homes.values()), quorum=4)
     with pytest.raises(
@@ -100,7 +100,7 @@ def test_different_drafts_are_not_merged(homes: dict[str, Home]) -> None:
         merge_copies(copies(sign(one, homes[SOUTH]), sign(other, homes[BOARD])))
 
 
-def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, Home], place: Path) -> None:
+def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
 
     def grown(by: str, newcomer: str) -> CoalitionFile:
@@ -119,7 +119,7 @@ def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, Home], pla
 
 
 @pytest.mark.slow
-def test_the_next_epoch_is_merged_too(homes: dict[str, Home], place: Path) -> None:
+def test_the_next_epoch_is_merged_too(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
     newcomer = make_member(place, "uni.example")
     author = hand_of(homes[INSTITUTE]).organization(None, founded.coalition)
@@ -136,7 +136,7 @@ def test_the_next_epoch_is_merged_too(homes: dict[str, Home], place: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_newcomers_forged_certificate_is_found(homes: dict[str, Home], place: Path) -> None:
+def test_a_newcomers_forged_certificate_is_found(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
     newcomer, forger = make_member(place, "uni.example"), make_member(place / "forger", "uni.example")
     author = hand_of(homes[INSTITUTE]).organization(None, founded.coalition)
@@ -148,14 +148,14 @@ def test_a_newcomers_forged_certificate_is_found(homes: dict[str, Home], place: 
 
 
 @pytest.mark.slow
-def test_a_foreign_coalition_is_not_merged(homes: dict[str, Home], place: Path) -> None:
+def test_a_foreign_coalition_is_not_merged(homes: dict[str, NodeDirectory], place: Path) -> None:
     foreign = read_coalition(found(place / "foreign", (NORTH,))[NORTH].coalition)
     with pytest.raises(ConfigError, match=r"copy-1.toml and copy-0.toml belong to different coalitions"):
         merge_copies(copies(signed_apart(homes)[0], foreign))
 
 
 @pytest.mark.slow
-def test_a_copy_that_does_not_verify_is_named(homes: dict[str, Home]) -> None:
+def test_a_copy_that_does_not_verify_is_named(homes: dict[str, NodeDirectory]) -> None:
     good, bad, *_ = signed_apart(homes)
     assert bad.draft is not None
     forged = replace(bad, draft=add_signature(bad.draft, SigningKey.from_seed(bytes(32))))
@@ -163,7 +163,7 @@ def test_a_copy_that_does_not_verify_is_named(homes: dict[str, Home]) -> None:
         merge_copies(copies(good, forged))
 
 
-def test_a_file_without_an_epoch_is_named(homes: dict[str, Home]) -> None:
+def test_a_file_without_an_epoch_is_named(homes: dict[str, NodeDirectory]) -> None:
     empty = CoalitionFile(name="study", made=NOW)
     with pytest.raises(ConfigError, match=r"copy-1.toml contains no epoch or draft"):
         merge_copies(copies(signed_apart(homes)[0], empty))
@@ -171,7 +171,7 @@ def test_a_file_without_an_epoch_is_named(homes: dict[str, Home]) -> None:
         merge_copies([])
 
 
-def test_one_name_with_two_keys_is_refused(homes: dict[str, Home], place: Path) -> None:
+def test_one_name_with_two_keys_is_refused(homes: dict[str, NodeDirectory], place: Path) -> None:
     """A node whose keys were made anew between two signatures: its organization says which hold."""
     file = draft(list(homes.values()))
     again = make_member(place / "again", NORTH)
@@ -181,7 +181,7 @@ def test_one_name_with_two_keys_is_refused(homes: dict[str, Home], place: Path) 
         merge_copies(copies(sign(file, homes[NORTH], NOW), other))
 
 
-def test_addresses_of_all_copies_are_kept(homes: dict[str, Home]) -> None:
+def test_addresses_of_all_copies_are_kept(homes: dict[str, NodeDirectory]) -> None:
     file = sign(draft(list(homes.values())), homes[NORTH], NOW)
     moved = []
     for entry in file.members:
@@ -198,7 +198,7 @@ def test_addresses_of_all_copies_are_kept(homes: dict[str, Home]) -> None:
 
 
 @pytest.mark.slow
-def test_members_sign_copies_and_one_merges_them(homes: dict[str, Home], place: Path) -> None:
+def test_members_sign_copies_and_one_merges_them(homes: dict[str, NodeDirectory], place: Path) -> None:
     file = draft(list(homes.values()))
     paths = []
     for member, home in homes.items():
@@ -216,7 +216,7 @@ def test_members_sign_copies_and_one_merges_them(homes: dict[str, Home], place: 
 
 
 @pytest.mark.slow
-def test_what_cannot_be_merged_is_status_2(homes: dict[str, Home], place: Path) -> None:
+def test_what_cannot_be_merged_is_status_2(homes: dict[str, NodeDirectory], place: Path) -> None:
     one, other = place / "one.toml", place / "other.toml"
     write_coalition(one, draft(list(homes.values())))
     write_coalition(other, draft(list(homes.values()), quorum=4))

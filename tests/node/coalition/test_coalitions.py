@@ -27,9 +27,9 @@ from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.coalition.file_verification import require_joinable, require_successor, verified
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.maintenance.new_node_directory import NewHome, make_home
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, make_home
 from comity.node.node_dir.keystore import author_from_key, companion, create_key
-from comity.node.node_dir.node_directory import NODE_KEY, ORGANIZATION_KEY, Home
+from comity.node.node_dir.node_directory import NODE_KEY, ORGANIZATION_KEY, NodeDirectory
 from comity.node.node_dir.tokens import read_token, read_tokens
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
@@ -43,11 +43,11 @@ NOW = int(time.time())
 
 
 @pytest.fixture
-def homes(place: Path) -> dict[str, Home]:
+def homes(place: Path) -> dict[str, NodeDirectory]:
     return {member: make_member(place, member) for member in FOUR}
 
 
-def signed_by_all(homes: dict[str, Home]) -> CoalitionFile:
+def signed_by_all(homes: dict[str, NodeDirectory]) -> CoalitionFile:
     file = draft(list(homes.values()))
     for home in homes.values():
         file = sign(file, home, NOW)
@@ -55,7 +55,7 @@ def signed_by_all(homes: dict[str, Home]) -> CoalitionFile:
 
 
 @pytest.fixture
-def file(homes: dict[str, Home]) -> CoalitionFile:
+def file(homes: dict[str, NodeDirectory]) -> CoalitionFile:
     return signed_by_all(homes)
 
 
@@ -139,14 +139,16 @@ def test_the_organizations_key_may_lie_elsewhere(place: Path) -> None:
         hand_of(home).organization(None, None)
     # A second node of the same organization, with only the public half at hand.
     stick.unlink()
-    second = Home(place / "second")
-    card, _ = make_home(second, NewHome(NORTH, "n2", "127.0.0.1:4001", organization_key=stick), no_passphrase)
+    second = NodeDirectory(place / "second")
+    card, _ = make_home(
+        second, NodeDirectoryOptions(NORTH, "n2", "127.0.0.1:4001", organization_key=stick), no_passphrase
+    )
     assert card.organization_key == author.signer.public
 
 
 def test_an_encrypted_organization_key_needs_its_passphrase(place: Path) -> None:
-    home = Home(place / "north")
-    make_home(home, NewHome(NORTH, "n1", "127.0.0.1:4001", encrypt=True), lambda _: b"secret")
+    home = NodeDirectory(place / "north")
+    make_home(home, NodeDirectoryOptions(NORTH, "n1", "127.0.0.1:4001", encrypt=True), lambda _: b"secret")
     path = home.key(ORGANIZATION_KEY)
     assert b"ENCRYPTED" in path.read_bytes()
     assert author_from_key(path, NORTH, passphrase=lambda _: b"secret").member == NORTH
@@ -155,13 +157,13 @@ def test_an_encrypted_organization_key_needs_its_passphrase(place: Path) -> None
 
 
 def test_nothing_is_made_where_a_value_is_wrong(place: Path) -> None:
-    home = Home(place / "north")
+    home = NodeDirectory(place / "north")
     for wrong in (
-        NewHome("Clinic North", "n1", "127.0.0.1:4001"),
-        NewHome(NORTH, "n 1", "127.0.0.1:4001"),
-        NewHome(NORTH, "n1", "nowhere"),
-        NewHome(NORTH, "n1", "127.0.0.1:4001", addresses=("node.example:0",)),
-        NewHome(NORTH, f"spiffe://{SOUTH}/node/n1", "127.0.0.1:4001"),
+        NodeDirectoryOptions("Clinic North", "n1", "127.0.0.1:4001"),
+        NodeDirectoryOptions(NORTH, "n 1", "127.0.0.1:4001"),
+        NodeDirectoryOptions(NORTH, "n1", "nowhere"),
+        NodeDirectoryOptions(NORTH, "n1", "127.0.0.1:4001", addresses=("node.example:0",)),
+        NodeDirectoryOptions(NORTH, f"spiffe://{SOUTH}/node/n1", "127.0.0.1:4001"),
     ):
         with pytest.raises(ConfigError):
             make_home(home, wrong, no_passphrase)
@@ -207,7 +209,7 @@ def test_a_raised_quorum_is_said_too() -> None:
 
 
 @pytest.mark.slow
-def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, Home]) -> None:
+def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, NodeDirectory]) -> None:
     drafter, *others = homes.values()
     file = sign(draft(list(homes.values())), drafter)
     for index, home in enumerate(others):
@@ -228,14 +230,14 @@ def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, Home]) -> 
 
 
 @pytest.mark.slow
-def test_signing_twice_is_signing_once(homes: dict[str, Home]) -> None:
+def test_signing_twice_is_signing_once(homes: dict[str, NodeDirectory]) -> None:
     first = homes[NORTH]
     once = sign(draft(list(homes.values())), first, NOW)
     assert format_coalition(sign(once, first, NOW + 60)) == format_coalition(once)
 
 
 @pytest.mark.slow
-def test_signatures_come_in_any_order(homes: dict[str, Home]) -> None:
+def test_signatures_come_in_any_order(homes: dict[str, NodeDirectory]) -> None:
     file = draft(list(homes.values()))
     forth, back = file, file
     for member in FOUR:
@@ -245,7 +247,7 @@ def test_signatures_come_in_any_order(homes: dict[str, Home]) -> None:
     assert format_coalition(forth) == format_coalition(back)
 
 
-def test_a_stranger_signs_nothing(homes: dict[str, Home], place: Path) -> None:
+def test_a_stranger_signs_nothing(homes: dict[str, NodeDirectory], place: Path) -> None:
     file = draft(list(homes.values()))
     stranger = make_member(place, "stranger.example")
     with pytest.raises(ConfigError, match=r"is not a member in this draft\. The members are"):
@@ -256,7 +258,7 @@ def test_a_stranger_signs_nothing(homes: dict[str, Home], place: Path) -> None:
         sign(file, impostor)
 
 
-def test_a_changed_draft_is_another_coalition(homes: dict[str, Home]) -> None:
+def test_a_changed_draft_is_another_coalition(homes: dict[str, NodeDirectory]) -> None:
     """Whoever changes what was signed begins anew: the id of a coalition is that of its genesis."""
     one = draft(list(homes.values()))
     other = draft(list(homes.values()), quorum=4)
@@ -265,7 +267,7 @@ def test_a_changed_draft_is_another_coalition(homes: dict[str, Home]) -> None:
         replace(one, draft=other.draft)
 
 
-def test_a_drafter_is_a_member(homes: dict[str, Home], place: Path) -> None:
+def test_a_drafter_is_a_member(homes: dict[str, NodeDirectory], place: Path) -> None:
     outsider = make_member(place, "stranger.example")
     author = hand_of(outsider).organization(None, None)
     cards = [card_of(home) for home in homes.values()]
@@ -282,13 +284,13 @@ def test_a_drafter_is_a_member(homes: dict[str, Home], place: Path) -> None:
     ],
 )
 def test_an_impossible_epoch_is_not_drafted(
-    homes: dict[str, Home], options: dict[str, Any], said: str
+    homes: dict[str, NodeDirectory], options: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(ConfigError, match=said):
         draft(list(homes.values()), **options)
 
 
-def test_two_cards_of_one_organization_are_one_too_many(homes: dict[str, Home]) -> None:
+def test_two_cards_of_one_organization_are_one_too_many(homes: dict[str, NodeDirectory]) -> None:
     card = card_of(homes[NORTH])
     with pytest.raises(ConfigError, match="More than one card"):
         require_distinct([card, card])
@@ -301,7 +303,7 @@ def test_a_namespace_has_one_writer(place: Path) -> None:
         draft([north, south])
 
 
-def test_policies_have_names_of_their_own(homes: dict[str, Home]) -> None:
+def test_policies_have_names_of_their_own(homes: dict[str, NodeDirectory]) -> None:
     author = hand_of(homes[NORTH]).organization(None, None)
     cards = [card_of(home) for home in homes.values()]
     twice = [NamedPolicy("main", policy_body()), NamedPolicy("main", policy_body("// other\n"))]
@@ -414,7 +416,7 @@ def test_other_policies_come_with_the_next_epoch(file, homes) -> None:
 
 
 def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
-    homes: dict[str, Home], monkeypatch: pytest.MonkeyPatch
+    homes: dict[str, NodeDirectory], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as released:
         released.setattr(epoch_signing, "engine_id", lambda _: engine_id(Edition.FIRST))
@@ -427,7 +429,7 @@ def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
     assert draft_successor(file, author, NOW, policies=policies, upgrade=True).draft is not None
 
 
-def test_one_draft_at_a_time(homes: dict[str, Home], place: Path) -> None:
+def test_one_draft_at_a_time(homes: dict[str, NodeDirectory], place: Path) -> None:
     file = draft(list(homes.values()))
     author = hand_of(homes[NORTH]).organization(None, file.coalition)
     card = card_of(make_member(place, "uni.example"))
@@ -473,7 +475,7 @@ def test_another_coalition_is_not_joined_over_this_one(place: Path) -> None:
         require_successor(held, other)
 
 
-def test_an_epoch_body_has_a_salt_that_nobody_can_test(homes: dict[str, Home]) -> None:
+def test_an_epoch_body_has_a_salt_that_nobody_can_test(homes: dict[str, NodeDirectory]) -> None:
     file = draft(
         list(homes.values()), taxonomy=Taxonomy(salt=bytes([7]) * 32, classes=taxonomy_body().classes)
     )
@@ -484,7 +486,7 @@ def test_an_epoch_body_has_a_salt_that_nobody_can_test(homes: dict[str, Home]) -
 # Time
 
 
-def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, Home]) -> None:
+def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, NodeDirectory]) -> None:
     """A drafter's fast clock would stop the coalition until then."""
     first, second, *_ = homes.values()
     file = draft(list(homes.values()))

@@ -14,7 +14,7 @@ from comity.node.coalition.file_verification import verified
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.maintenance.joining import merged_records
 from comity.node.node_dir.keystore import author_from_key, companion, create_key
-from comity.node.node_dir.node_directory import NODE_KEY, Home
+from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
 from comity.protocol.bodies.governance import Commit
 from houses import card_of, found, hand_of, sign
 from world import BOARD, INSTITUTE, NORTH, SOUTH
@@ -22,7 +22,7 @@ from world import BOARD, INSTITUTE, NORTH, SOUTH
 NOW = int(time.time())
 
 
-def chosen(file: CoalitionFile, homes: list[Home]) -> CoalitionFile:
+def chosen(file: CoalitionFile, homes: list[NodeDirectory]) -> CoalitionFile:
     """The file when these members have signed its draft, and their nodes have committed it."""
     for home in homes:
         file = sign(file, home, NOW)

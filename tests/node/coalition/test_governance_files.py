@@ -15,7 +15,7 @@ from comity.protocol.bodies.governance import AssetRule, ColumnClass, Member, Re
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import STRING_BYTES_MAX
-from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 
 
 @pytest.fixture
@@ -197,7 +197,7 @@ def test_each_version_needs_approvals_and_no_older_node_reads_it(site: Path) -> 
     path.write_text(POLICY_TEMPLATE + release + 'approvals = ["officer"]\n')
     policy = read_policy(path).policy
 
-    class Older(Form, frozen=True):
+    class Older(CanonicalStruct, frozen=True):
         data_class: str
 
     with pytest.raises(DecodeError, match="unsupported critical field 'each_version'"):

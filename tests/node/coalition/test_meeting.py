@@ -10,9 +10,9 @@ import pytest
 from comity.node.clock import SystemClock
 from comity.node.coalition.connectivity import MemberConnectivity, connectivity_of
 from comity.node.core.peers import PeerConnection
-from comity.node.maintenance.doctor_findings import Examination
+from comity.node.maintenance.doctor_findings import DoctorContext
 from comity.node.maintenance.doctor_node import peers
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.views.node_state import status
 from command_line import comity
 from houses import FOUR, draft, join, make_member, short_folder, sign
@@ -85,7 +85,10 @@ def seen_by(own: str, published: set[str], seen: dict[str, PeerConnection], earl
 
 def verdicts(state: Any) -> list[str]:
     answers = {"status": state, "coalition": {"members": []}}
-    return [each.verdict for each in peers(Examination(Home(Path()), SystemClock(), {}, answers=answers))]
+    return [
+        each.verdict
+        for each in peers(DoctorContext(NodeDirectory(Path()), SystemClock(), {}, answers=answers))
+    ]
 
 
 def test_the_only_relay_is_named_at_each_end() -> None:

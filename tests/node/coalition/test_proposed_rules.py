@@ -10,7 +10,7 @@ import pytest
 from comity.attestation.bundles.engine_ids import engine_id
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
-from comity.node.coalition.initial_policy import MadeTable, additions, proposed_files, write_missing
+from comity.node.coalition.initial_policy import ProjectAsset, additions, proposed_files, write_missing
 from comity.node.coalition.personal_column_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.policy_editions import require_readable
 from comity.protocol.decision_inputs.editions import Edition
@@ -53,13 +53,13 @@ def test_a_name_is_personal_in_a_table_of_persons() -> None:
     assert personal_columns("customer_segments", ["name"]) == {}
 
 
-def made(asset: str, *columns: str, mentioned: tuple[str, ...] = (), **more: object) -> MadeTable:
+def made(asset: str, *columns: str, mentioned: tuple[str, ...] = (), **more: object) -> ProjectAsset:
     facts = {"group": "default", "published": False, "external_effect": False, "store": (), **more}
-    return MadeTable(asset, columns=columns, mentioned=mentioned, **facts)  # type: ignore[arg-type]
+    return ProjectAsset(asset, columns=columns, mentioned=mentioned, **facts)  # type: ignore[arg-type]
 
 
 def proposed(
-    folder: Path, *tables: MadeTable, read: tuple[str, ...] = ()
+    folder: Path, *tables: ProjectAsset, read: tuple[str, ...] = ()
 ) -> tuple[PolicyNames, dict[str, list[str]]]:
     """Write the files, check them, and return their names, and the columns that each asset loses."""
     files, notable = proposed_files(tables, read)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.node.cli.membership.invitation_rules import Founding
+from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
 from comity.node.cli.membership.sample_tables import proposed_tables
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.epoch_signing import digests_of
@@ -121,7 +121,7 @@ def sample(first="patient_id"):
 
 def test_a_sample_gives_terms_without_rare_values_and_extremes():
     text, notes = proposed_tables(sample(), [], "data-protection-officer")
-    Founding.of("study", [], "research", [], None, text).keep_files(SigningOptions())
+    NewCoalitionSpec.of("study", [], "research", [], None, text).keep_files(SigningOptions())
     (terms,) = read_policy(Path("comity/study/policy.toml")).policy.tables
     assert (terms.name, terms.person, terms.approval) == ("visits", "patient_id", "data-protection-officer")
     assert [(c.name, c.type, c.key, c.measure, c.values, c.edges[-1:]) for c in terms.columns] == [
@@ -134,10 +134,10 @@ def test_a_sample_gives_terms_without_rare_values_and_extremes():
         ("cost", "float", False, True, (), ("85",)),
     ]
     assert "assumed that patient_id" in notes[0]
-    beside = Founding.of("study", ["export"], "research", [], None, text).policies[0].policy
+    beside = NewCoalitionSpec.of("study", ["export"], "research", [], None, text).policies[0].policy
     assert (beside.tables, len(beside.assets)) == ((terms,), 3)
     with pytest.raises(ConfigError, match="did you mean data-protection-officer"):
-        Founding.of("study", [], "research", [], None, text.replace("officer", "oficer"))
+        NewCoalitionSpec.of("study", [], "research", [], None, text.replace("officer", "oficer"))
 
 
 def test_an_unclear_person_is_not_guessed():

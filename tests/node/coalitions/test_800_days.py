@@ -10,7 +10,7 @@ import pytest
 
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import issue
 from comity.node.signing.context import now
 from command_line import comity
@@ -43,7 +43,7 @@ def three_nodes(here):
     )
     north.comity("owner-policy", "publish", "--consent", "*=standing:120", "--coalition", "study")
     north.comity("waive", "--asset", f"{INSTITUTE}/result", "--coalition", "study")
-    issue(Home(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
+    issue(NodeDirectory(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
     automation = (
         "--kind",
         "automation",

@@ -22,7 +22,7 @@ from alliances import (
     recognising,
 )
 from comity.node.client import NodeError
-from comity.node.client.step_schemas import VerificationForm
+from comity.node.client.step_schemas import VerificationRequest
 from comity.protocol.decision_inputs.vouchers import VOUCHED
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
@@ -54,7 +54,7 @@ def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path):
         assert b"secret" not in bundle.read_bytes()
         assert not any(b"secret_" in file.read_bytes() for file in institute.home.rglob("*.sqlite*"))
 
-        south.members[2].reader().verify_version(VerificationForm("secret_released", "failed"))
+        south.members[2].reader().verify_version(VerificationRequest("secret_released", "failed"))
         eventually(lambda: institute.version("pooled")["marks"])
         said = eventually(lambda: lacks(institute, "pooled", *alliance.inputs))
         assert "south0.example/regional has no valid voucher from south" in said["voucher_missing"]
@@ -195,7 +195,7 @@ def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
     institute.make("national", "pooled")
     assert [each["name"] for each in institute.version("national", "nation")["vouched"]] == ["alliance"]
     assert not any(b"north1" in each.encoded() for each in ministry.records("nation"))
-    north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
+    north.members[1].reader().verify_version(VerificationRequest("secret_released", "failed"))
     eventually(lambda: institute.version("national", "nation")["marks"])
 
 

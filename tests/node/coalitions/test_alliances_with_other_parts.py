@@ -17,8 +17,8 @@ from alliances import (
     recognising,
 )
 from comity.node import voucher_collector
-from comity.node.client import NodeError, ReleaseForm
-from comity.node.client.step_schemas import VerificationForm
+from comity.node.client import NodeError, ReleaseRequest
+from comity.node.client.step_schemas import VerificationRequest
 from comity.node.clock import HOUR_S, SystemClock
 from command_line import comity
 from houses import EarlierClock
@@ -69,7 +69,7 @@ def test_a_restored_carrier_withdraws_and_marks_what_it_has_carried_since_the_ba
     said = north.carrier.says("why", "regional", status=None)
     assert ("no valid voucher" in said, "[crossing_lost]" in said) == (True, True), said
     assert not institute.version("pooled")["marks"]
-    north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
+    north.members[1].reader().verify_version(VerificationRequest("secret_released", "failed"))
     eventually(lambda: institute.version("pooled")["marks"])
     assert "data that north0.example imported from another coalition" in institute.says(
         "why", *alliance.inputs, status=None
@@ -160,14 +160,14 @@ def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_resul
     carrier.make("pooled", *alliance.inputs)
     assert len(carrier.version("pooled", "alliance")["vouched"]) == 2
     eventually(lambda: carrier.bridge.explain(carrier.form("national", "pooled")).outcome == "execute")
-    copy = ReleaseForm(carrier.make("national", "pooled").actuation, ministry.name)
+    copy = ReleaseRequest(carrier.make("national", "pooled").actuation, ministry.name)
     assert carrier.bridge.releasable(copy).allowed
 
     Holder.new(carrier, "agent").issue("--read", "*/regional", "--coalition", "north")
     in_north = b"".join(each.encoded() for each in carrier.records("north"))
     assert (b"_extracts/north1.example/regional" in in_north, b"south" in in_north) == (True, False)
     assert not any(b"north1" in each.encoded() for each in carrier.records("nation"))
-    north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
+    north.members[1].reader().verify_version(VerificationRequest("secret_released", "failed"))
     eventually(lambda: carrier.version("national", "nation")["marks"])
     eventually(lambda: carrier.records("alliance", "revocation"))
     with pytest.raises(NodeError, match=r"north0\.example/regional has no valid voucher from north"):
@@ -186,7 +186,7 @@ def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
     ):
         north.carrier.step("regional", "secret_pool")
     agreed = north.agree(alliance.id)
-    copy = ReleaseForm(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
+    copy = ReleaseRequest(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
     for owner in north.members[1:]:
         assert not north.carrier.bridge.releasable(copy).allowed
         rows = north.carrier.comity("release", "list", "--coalition", "north")
@@ -211,7 +211,7 @@ def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_r
     (agreed,) = north.agree(alliance.id)
 
     def copy_of(*step):
-        return ReleaseForm(carrier.make(*step).actuation, "institute.example", copying=True)
+        return ReleaseRequest(carrier.make(*step).actuation, "institute.example", copying=True)
 
     assert not carrier.bridge.releasable(copy_of("regional", "secret_pool")).allowed
     assert not carrier.bridge.releasable(copy_of("notes", "regional")).allowed
@@ -242,9 +242,9 @@ def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_r
 def test_after_an_owner_has_withdrawn_a_result_goes_only_to_those_who_have_its_input(here, is_copied):
     north, alliance, (agreed,) = carried(here)
     carrier, to = north.carrier, alliance.institute.name
-    copy = ReleaseForm(carrier.version("regional", "alliance")["actuation"], to, copying=is_copied)
+    copy = ReleaseRequest(carrier.version("regional", "alliance")["actuation"], to, copying=is_copied)
     carrier.make("pooled", "regional")
-    result = ReleaseForm(carrier.make("notes", "pooled").actuation, to)
+    result = ReleaseRequest(carrier.make("notes", "pooled").actuation, to)
     assert all(carrier.bridge.releasable(each).allowed for each in (copy, result))
     north.members[1].comity("transition", "withdraw", agreed)
     eventually(lambda: not carrier.bridge.releasable(copy).allowed)

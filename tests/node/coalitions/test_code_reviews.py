@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from agents import Holder, agent, officer
-from comity.node.client import NodeError, OutputForm, SourcesForm, StartForm, StepAnswer
-from comity.node.client.launch_schemas import LaunchedStep, LaunchForm, StandingsForm
+from comity.node.client import NodeError, OutputSpec, SourceManifest, StartRequest, StepResponse
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec, RunStatusRequest
 from comity.node.core import code_file_lists
 from comity.node.intents import submitted_records
 from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing import code_reviews
 from comity.node.signing.context import now
 from comity.steps.evidence.sources_for_review import sources_in
@@ -71,9 +71,9 @@ class Checkout:
         (found,) = sources_in(self.folder, [self.asset])
         return found.lists
 
-    def run(self, member: Member, **changes: Any) -> StepAnswer:
+    def run(self, member: Member, **changes: Any) -> StepResponse:
         """The answer to a step with this code, once the members have voted."""
-        sources = SourcesForm(self.lists, {self.asset: list(range(len(self.lists)))})
+        sources = SourceManifest(self.lists, {self.asset: list(range(len(self.lists)))})
         intent = member.step(self.asset, sources=sources, wait_s=0.0, **changes).intent
         return eventually(lambda: (said := member.bridge.step(intent)).causes + said.outputs and said)
 
@@ -90,13 +90,13 @@ def withdraw(holder: Holder, record: str, status: int = 0) -> Any:
     return holder.member.comity("code", "withdraw", record[:12], *whose, status=status)
 
 
-def permitted(member: Member, waiting: StepAnswer) -> StepAnswer:
+def permitted(member: Member, waiting: StepResponse) -> StepResponse:
     said = member.bridge.step(waiting.intent, 20.0)
     assert said.outcome == "execute", said
     return said
 
 
-def wanted(answer: StepAnswer) -> str:
+def wanted(answer: StepResponse) -> str:
     assert answer.outcome == "defer", answer
     return " ".join(need.message for need in answer.needs)
 
@@ -151,7 +151,7 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     assert "signed with this key" in withdraw(bo, review["record"], 2)["error"]["message"]
     withdraw(ann, review["record"])
     with pytest.raises(NodeError, match="invalidates the permit"):
-        north.bridge.start(StartForm(changed.intent, "letters"))
+        north.bridge.start(StartRequest(changed.intent, "letters"))
     assert "it was withdrawn" in eventually(lambda: (said := work.run(north)).needs and wanted(said))
 
     a_held_run_goes_on(north, work, ann)
@@ -168,21 +168,21 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
 
 def a_held_run_goes_on(north, work, ann) -> None:
     work.change("held")
-    sources = SourcesForm(work.lists, {"shop/letters": list(range(len(work.lists)))})
-    steps = [LaunchedStep("letters", [OutputForm("shop/letters")])]
+    sources = SourceManifest(work.lists, {"shop/letters": list(range(len(work.lists)))})
+    steps = [LaunchStepSpec("letters", [OutputSpec("shop/letters")])]
     north.bridge.launch(
-        LaunchForm("dagster", "held", "job", DIGEST, steps, purpose="study", holds=True, sources=sources)
+        LaunchRequest("dagster", "held", "job", DIGEST, steps, purpose="study", holds=True, sources=sources)
     )
-    eventually(lambda: north.bridge.standings(StandingsForm(["held"]))[0].steps["letters"].needs)
+    eventually(lambda: north.bridge.standings(RunStatusRequest(["held"]))[0].steps["letters"].needs)
     work.sign(ann, "review", "shop/*")
-    eventually(lambda: north.bridge.standings(StandingsForm(["held"]))[0].standing == "decided")
+    eventually(lambda: north.bridge.standings(RunStatusRequest(["held"]))[0].standing == "decided")
     work.change("second")
 
 
 def an_output_is_left_out(north, work, ann) -> None:
     def left_out(asset: str) -> list[Any]:
-        sources = SourcesForm(work.lists, {asset: list(range(len(work.lists)))})
-        assert north.step([OutputForm("beds"), OutputForm(asset)], sources=sources).outcome == "restrict"
+        sources = SourceManifest(work.lists, {asset: list(range(len(work.lists)))})
+        assert north.step([OutputSpec("beds"), OutputSpec(asset)], sources=sources).outcome == "restrict"
         return [row for row in north.comity("waiting") if not row["intent"]]
 
     second = int(time.time())
@@ -231,7 +231,7 @@ def after_pruning(north, work, review, ended) -> None:
         work.change(text)
         assert ": changed wording.py)" in wanted(work.run(north))
     north.stop()
-    store = Home(north.home).store
+    store = NodeDirectory(north.home).store
     with open_store(store) as opened:
         gone = set(plan(opened, now() + 60).rows)
         stay = {record.id.hex() for row, record in opened.records() if row not in gone}

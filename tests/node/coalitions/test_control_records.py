@@ -10,9 +10,9 @@ import pytest
 
 from comity.node.client import NodeError
 from comity.node.client.audit_client import AuditClient
-from comity.node.derived_state.audit_mode_records import AuditMode, audit_modes
+from comity.node.derived_state.audit_mode_records import AuditModeScope, audit_modes
 from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.offline_signing import prune_stopped, stopped_node
 from comity.node.store.history import history
 from comity.protocol.bodies.control_changes import control_subject
@@ -32,7 +32,7 @@ from studies import (
     studies,
 )
 
-OFF = AuditMode()
+OFF = AuditModeScope()
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def here() -> Iterator[Studies]:
         yield running
 
 
-def said(home: Home, claim: str) -> list[dict]:
+def said(home: NodeDirectory, claim: str) -> list[dict]:
     """The parameters of the control records in a store, in the order of its log."""
     leaves = [leaf for (leaf,) in sql(home.store, "SELECT id FROM leaves ORDER BY position")]
     with history(home.store, b"") as store:
@@ -49,7 +49,7 @@ def said(home: Home, claim: str) -> list[dict]:
     return [each.body.parameters for each in found]
 
 
-def modes(home: Home) -> list[AuditMode]:
+def modes(home: NodeDirectory) -> list[AuditModeScope]:
     return [each for each in audit_modes(said(home, "audit_mode")) if each is not None]
 
 
@@ -60,22 +60,22 @@ def runs_without_node(member: Member, asset: str) -> bool:
 @pytest.mark.slow
 def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) -> None:
     north, institute = clinic_and_institute(here, "", on("released", REFUSED))
-    home, study = Home(north.home).coalitions()
+    home, study = NodeDirectory(north.home).coalitions()
     secret, released = f"{NORTH}/secret_patients", f"{NORTH}/released"
     for _ in range(2):
         north.comity("observe", "start", "secret_patients")
-    assert (modes(home), modes(study)) == ([AuditMode((secret,))], [AuditMode((), 1)])
+    assert (modes(home), modes(study)) == ([AuditModeScope((secret,))], [AuditModeScope((), 1)])
 
     home.observed.write_text(json.dumps([released]))
     assert north.step("released").outcome == "ungoverned"
-    assert modes(home)[-1] == modes(study)[-1] == AuditMode((released,))
+    assert modes(home)[-1] == modes(study)[-1] == AuditModeScope((released,))
     north.comity("observe", "start", "secret_patients")
     here.change("study", [north, institute], policy({"*/**": "released"}), on("released", REFUSED))
-    eventually(lambda: modes(study)[-1] == AuditMode((released, secret)))
+    eventually(lambda: modes(study)[-1] == AuditModeScope((released, secret)))
     north.comity("observe", "end", "released")
     assert f"are now enforced: {released}" in north.says("observe", "report", "--coalition", "study")
     assert north.step("released").outcome == "refuse"
-    assert said(Home(institute.home), "audit_mode") == []
+    assert said(NodeDirectory(institute.home), "audit_mode") == []
 
     # The state cannot change while one of the logs is out of reach.
     north.stop()
@@ -97,7 +97,7 @@ def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) ->
 @pytest.mark.slow
 def test_a_stopped_node_signs_through_the_command(here: Studies) -> None:
     north = here.member(NORTH)
-    home = Home(north.home)
+    home = NodeDirectory(north.home)
     north.comity("observe", "start", "*/**")
     assert runs_without_node(north, "a")
     north.comity("observe", "end", "*/**")
@@ -110,7 +110,7 @@ def test_a_stopped_node_signs_through_the_command(here: Studies) -> None:
     many = [f"{NORTH}/table_{number}" for number in range(2_000)]
     home.observed.write_text(json.dumps([*many, f"{NORTH}/a b\n\u202e"]))
     wish = north.comity("observe", "start", "a")["patterns"]
-    assert modes(home) == [OFF, AuditMode(tuple(wish))]
+    assert modes(home) == [OFF, AuditModeScope(tuple(wish))]
     assert runs_without_node(north, "a")
     listed = home.governed.read_bytes()
     home.governed.unlink()
@@ -118,7 +118,7 @@ def test_a_stopped_node_signs_through_the_command(here: Studies) -> None:
     home.governed.write_bytes(listed)
     here.start(north)
     here.found("later", [north], policy({"*/a": "released"}))
-    assert modes(home.coalitions()[1]) == [AuditMode((f"{NORTH}/a",), 2_001)]
+    assert modes(home.coalitions()[1]) == [AuditModeScope((f"{NORTH}/a",), 2_001)]
     assert len(modes(home)) == 2
     north.stop()
 
@@ -131,7 +131,7 @@ def test_a_store_without_decisions_is_known_as_upgraded(here: Studies) -> None:
     north = here.member(NORTH)
     here.found("home", [north], AT_HOME)
     north.stop()
-    home = Home(north.home)
+    home = NodeDirectory(north.home)
     sql(home.store, "DELETE FROM records WHERE kind = 'observation'")
     make_older(home.store, 5)
     home.governed.write_text(json.dumps({"member": NORTH, "patterns": ["*/**"]}))
@@ -139,10 +139,10 @@ def test_a_store_without_decisions_is_known_as_upgraded(here: Studies) -> None:
     assert runs_without_node(north, "a")
     north.comity("observe", "start", "b")
     assert [each["cause"] for each in said(home, "log_begins")] == ["upgrade"]
-    assert modes(home) == [AuditMode((f"{NORTH}/a", f"{NORTH}/b"))]
+    assert modes(home) == [AuditModeScope((f"{NORTH}/a", f"{NORTH}/b"))]
 
 
-def prune(home: Home) -> int:
+def prune(home: NodeDirectory) -> int:
     with open_store(home.store) as store:
         planned = plan(store, int(time.time()) + 1)
         prune_stopped(home, store, planned)
@@ -153,14 +153,14 @@ def prune(home: Home) -> int:
 @pytest.mark.parametrize("before", ["nothing", "upgrade", "new key"])
 def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> None:
     north, institute = clinic_and_institute(here)
-    study = Home(north.home).coalitions()[1]
+    study = NodeDirectory(north.home).coalitions()[1]
     north.comity("observe", "start", "watched")
     for _ in range(4):
         north.make("released")
     north.stop()
     if before == "upgrade":
         institute.stop()
-        for store in (study.store, Home(institute.home).store):
+        for store in (study.store, NodeDirectory(institute.home).store):
             make_older(store, 5)
         here.start(institute)
     elif before == "new key":
@@ -175,8 +175,8 @@ def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> 
     (signed,) = said(study, "pruned")
     assert (signed["records"], signed["position"]) == (len(lacking), max(lacking)[0] + 1)
     prune(study)
-    assert (said(study, "pruned")[0], modes(study)) == (signed, [AuditMode((), 1)])
-    assert said(Home(north.home), "pruned") == []
+    assert (said(study, "pruned")[0], modes(study)) == (signed, [AuditModeScope((), 1)])
+    assert said(NodeDirectory(north.home), "pruned") == []
 
     here.start(north)
     here.until_all(north, "study")
@@ -191,7 +191,7 @@ def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> 
 @pytest.mark.parametrize("has_new_key", [False, True])
 def test_a_coalition_that_was_left_can_be_pruned(here: Studies, *, has_new_key: bool) -> None:
     north, _ = clinic_and_institute(here)
-    study = Home(north.home).coalitions()[1]
+    study = NodeDirectory(north.home).coalitions()[1]
     for _ in range(4):
         north.make("released")
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
@@ -207,7 +207,7 @@ def test_a_log_whose_row_was_deleted_does_not_begin_again(here: Studies) -> None
     north = here.member(NORTH)
     here.found("home", [north], AT_HOME)
     north.stop()
-    home = Home(north.home)
+    home = NodeDirectory(north.home)
     sql(home.store, "DELETE FROM logs")
     with pytest.raises(StoreError, match="is missing a log"), stopped_node(home):
         pass

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.node.client import NodeError, OutputForm, VerificationForm, WithdrawalForm
-from comity.node.client.governance_schemas import ReleaseForm
-from comity.node.client.step_schemas import CheckForm, ColumnNoteForm
+from comity.node.client import NodeError, OutputSpec, VerificationRequest, WithdrawalRequest
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.step_schemas import CheckRequest, ColumnAnnotationSpec
 from comity.protocol.decision_inputs.column_classes import column_key
 from comity.protocol.serialization.body_decoding import decode_body
 from studies import (
@@ -58,13 +58,13 @@ def test_a_partner_holds_only_the_allowed_fields(here: Studies) -> None:
     north, institute = clinic_and_institute(here, on("secret_patients", SMALL_GROUPS))
     inside = {"job": "secret_job", "location": "secret_location", "revision": "1f2e"}
     first = north.make("secret_patients", purpose="care", **inside)
-    north.bridge.check(CheckForm("secret_patients", first.actuation, "secret_check", passed=True))
-    notes = [ColumnNoteForm("initials", sources=["secret_name"])]
-    output = OutputForm("released", columns=["initials", "sex"], reversible=True, column_notes=notes)
+    north.bridge.check(CheckRequest("secret_patients", first.actuation, "secret_check", passed=True))
+    notes = [ColumnAnnotationSpec("initials", sources=["secret_name"])]
+    output = OutputSpec("released", columns=["initials", "sex"], reversible=True, column_notes=notes)
     north.work(north.step([output], "secret_patients", **inside))
     assert north.read("secret_patients").admitted
     institute.make("pooled", RELEASED)
-    north.reader().verify_version(VerificationForm("secret_patients", "failed"))
+    north.reader().verify_version(VerificationRequest("secret_patients", "failed"))
     eventually(lambda: institute.version("pooled")["marks"])
     # The partner asks for all that it could know the ids of.
     with pytest.raises(NodeError, match="not found on this node or on any connected member's node"):
@@ -92,8 +92,8 @@ def test_classes_and_obligations_survive_the_border(here: Studies) -> None:
     north.make("secret_patients")
     # The detour leads through a table without declared columns, and a new name.
     north.make("secret_between", "secret_patients")
-    notes = [ColumnNoteForm("years", sources=["age"])]
-    output = OutputForm("released", columns=["AGE", "years", "sex"], column_notes=notes)
+    notes = [ColumnAnnotationSpec("years", sources=["age"])]
+    output = OutputSpec("released", columns=["AGE", "years", "sex"], column_notes=notes)
     (permitted,) = north.step([output], "secret_between").outputs
     assert permitted.columns == ["sex"]
     direct = north.step([output], "secret_patients")
@@ -202,8 +202,10 @@ def test_data_enter_another_study_only_with_their_owners_agreement(here: Studies
     made = institute.work(answer)["report"]
     assert institute.version("report", "second")["governance"]["owners"] == [INSTITUTE, NORTH]
     # A copy carries the records of its recipient's coalition, so one for everybody would show too much.
-    assert institute.bridge.releasable(ReleaseForm(made.actuation, EAST, copying=True)).allowed
-    assert institute.bridge.releasable(ReleaseForm(made.actuation, "*")).causes[0].code == "copy_not_shared"
+    assert institute.bridge.releasable(ReleaseRequest(made.actuation, EAST, copying=True)).allowed
+    assert (
+        institute.bridge.releasable(ReleaseRequest(made.actuation, "*")).causes[0].code == "copy_not_shared"
+    )
     # The second study stands in for the owner, and no further coalition does.
     east.make("own", f"{INSTITUTE}/report")
     assert set(east.step("later", "own").votes) == {INSTITUTE, EAST}
@@ -216,7 +218,7 @@ def test_an_internal_version_is_not_copied_to_partners(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     made = north.make("secret_patients")
     for member in (INSTITUTE, "*"):
-        said = north.bridge.releasable(ReleaseForm(made.actuation, member, copying=True))
+        said = north.bridge.releasable(ReleaseRequest(made.actuation, member, copying=True))
         assert (said.allowed, said.sidecar, said.causes[0].code) == (False, "", "copy_not_shared")
 
 
@@ -225,7 +227,7 @@ def test_former_partners_get_no_copy(here: Studies) -> None:
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
     made = north.make("released")
     for member in (INSTITUTE, "*"):
-        said = north.bridge.releasable(ReleaseForm(made.actuation, member, copying=True))
+        said = north.bridge.releasable(ReleaseRequest(made.actuation, member, copying=True))
         assert (said.allowed, said.causes[0].code) == (False, "copy_not_shared")
 
 
@@ -233,7 +235,7 @@ def test_a_copy_needs_the_release_of_the_rules_at_home_too(here: Studies) -> Non
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     here.found("home", [north], AT_HOME + '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\n')
     here.found("study", [north, institute], IN_STUDY)
-    said = north.bridge.releasable(ReleaseForm(north.make("released").actuation, INSTITUTE))
+    said = north.bridge.releasable(ReleaseRequest(north.make("released").actuation, INSTITUTE))
     assert (said.allowed, said.withheld) == (False, ["internal"])
 
 
@@ -281,7 +283,7 @@ def test_a_version_that_was_found_wrong_does_not_cross(here: Studies) -> None:
     north.make("moved")
     here.found("home", [north], AT_HOME)
     here.change("study", [north, institute], IN_STUDY)
-    north.reader().verify_version(VerificationForm("moved", "failed"))
+    north.reader().verify_version(VerificationRequest("moved", "failed"))
     with pytest.raises(NodeError, match="moved"):
         north.step("secret_cleaned", "moved")
 
@@ -293,7 +295,7 @@ def test_what_partners_made_from_a_wrong_internal_version_is_marked(here: Studie
     north.make("released", "secret_between")
     institute.make("pooled", RELEASED)
     assert not institute.version("pooled")["marks"]
-    failed = CheckForm("secret_patients", made.actuation, "rows", passed=False)
+    failed = CheckRequest("secret_patients", made.actuation, "rows", passed=False)
     north.bridge.check(failed)
     eventually(lambda: institute.version("pooled")["marks"] and institute.version(RELEASED)["marks"])
     north.bridge.check(replace(failed, passed=True))
@@ -304,11 +306,11 @@ def test_what_partners_made_from_a_wrong_internal_version_is_marked(here: Studie
 def test_a_version_that_fails_in_one_coalition_is_taken_back_in_each(here: Studies, found_in: str) -> None:
     north, institute = clinic_and_institute(here)
     north.make("released")
-    north.work(north.step([OutputForm("released", reversible=True)]), b"wrong")
+    north.work(north.step([OutputSpec("released", reversible=True)]), b"wrong")
     institute.make("pooled", RELEASED)
-    said = north.reader(found_in).verify_version(VerificationForm("released", "failed"))
+    said = north.reader(found_in).verify_version(VerificationRequest("released", "failed"))
     eventually(lambda: all(north.version("released", each)["generation"] == 1 for each in ("home", "study")))
     eventually(lambda: institute.version("pooled")["marks"])
     assert north.read("released").admitted
-    north.reader().withdraw_verification(WithdrawalForm(said.verification))
+    north.reader().withdraw_verification(WithdrawalRequest(said.verification))
     assert len(north.records("home", "verification")) == len(north.records("study", "verification")) == 1

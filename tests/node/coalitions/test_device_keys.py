@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from houses import short_folder
 from signing_commands import KeyService, make_key_service
@@ -118,6 +118,6 @@ def test_no_command_writes_between_its_signatures(here: Studies, monkeypatch: py
         ("policy", "publish", site / "policy.toml", "--coalition", "study", "--out", out),
     ):
         assert is_whole_or_nothing(service, north.home, *words, "--home", north.home) > 1
-    assert Home(north.home).signed_successors.exists()
+    assert NodeDirectory(north.home).signed_successors.exists()
     # Signatures under P-256 differ each time, so a second one is not made.
     assert north.comity("coalition", "sign", out)["changed"] is False

@@ -7,10 +7,22 @@ from dataclasses import replace
 
 import pytest
 
-from comity.node.client import ActuationForm, DiscardForm, NodeError, OutputForm, StartForm, TermForm
-from comity.node.client.launch_schemas import EndedRunForm, LaunchedStep, LaunchForm, StandingsForm
+from comity.node.client import (
+    CodedReason,
+    DiscardRequest,
+    MaterializationRequest,
+    NodeError,
+    OutputSpec,
+    StartRequest,
+)
+from comity.node.client.launch_schemas import (
+    AbandonRunRequest,
+    LaunchRequest,
+    LaunchStepSpec,
+    RunStatusRequest,
+)
 from comity.node.data_subjects.subject_client import send_index
-from comity.node.data_subjects.subject_index import Subjects
+from comity.node.data_subjects.subject_index import SubjectSet
 from comity.node.intents.deciding import joint_decision
 from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.protocol.serialization.envelope import decode_record
@@ -61,10 +73,10 @@ def test_decisions_about_a_person_are_found_in_each_coalition_and_not_by_a_partn
     north, institute = clinic_and_institute(here)
     north.make("secret_patients")
     answer = north.step("released", "secret_patients")
-    start = north.bridge.start(StartForm(answer.intent, "released")).start
-    index = send_index(north.bridge, start, "", Subjects("id", ["4711"]))
+    start = north.bridge.start(StartRequest(answer.intent, "released")).start
+    index = send_index(north.bridge, start, "", SubjectSet("id", ["4711"]))
     north.bridge.actuate(
-        ActuationForm(answer.intent, start, "released", DIGEST, 1, "text/csv", subjects=index)
+        MaterializationRequest(answer.intent, start, "released", DIGEST, 1, "text/csv", subjects=index)
     )
     for coalition in ("home", "study"):
         (made,) = north.comity("why", "--subject", 4711, "--coalition", coalition)["decisions"]
@@ -78,7 +90,7 @@ def test_decisions_about_a_person_are_found_in_each_coalition_and_not_by_a_partn
 def test_a_step_gets_what_both_permit_and_both_records_say_so(here: Studies) -> None:
     north, institute = clinic_and_institute(here, NO_DAYS + on("released", SMALL_GROUPS), NOTHING_PERSONAL)
     north.make("secret_patients")
-    form = north.form([OutputForm("released", columns=["age", "sex", "days"])], "secret_patients")
+    form = north.form([OutputSpec("released", columns=["age", "sex", "days"])], "secret_patients")
     explained, answer = north.bridge.explain(form), north.bridge.submit_step(form)
     (output,) = answer.outputs
     assert (answer.outcome, output.columns) == ("restrict", ["sex"])
@@ -110,14 +122,16 @@ def test_a_step_gets_what_both_permit_and_both_records_say_so(here: Studies) -> 
 def test_a_column_that_one_coalition_withholds_is_recorded_in_neither(here: Studies) -> None:
     north, _ = clinic_and_institute(here, NO_DAYS)
     north.make("secret_patients")
-    answer = north.step([OutputForm("released", columns=["sex", "days"])], "secret_patients")
-    start = north.bridge.start(StartForm(answer.intent, "released")).start
+    answer = north.step([OutputSpec("released", columns=["sex", "days"])], "secret_patients")
+    start = north.bridge.start(StartRequest(answer.intent, "released")).start
     with pytest.raises(NodeError, match="does not allow the column days"):
         north.bridge.actuate(
-            ActuationForm(answer.intent, start, "released", DIGEST, 1, "text/csv", columns=["sex", "days"])
+            MaterializationRequest(
+                answer.intent, start, "released", DIGEST, 1, "text/csv", columns=["sex", "days"]
+            )
         )
-    cause = TermForm("column_not_permitted")
-    north.bridge.discard(DiscardForm(answer.intent, start, "released", DIGEST, 1, "text/csv", [cause]))
+    cause = CodedReason("column_not_permitted")
+    north.bridge.discard(DiscardRequest(answer.intent, start, "released", DIGEST, 1, "text/csv", [cause]))
     for coalition in ("home", "study"):
         made = [each for each in north.records(coalition, "actuation") if b"released" in each.body_bytes]
         assert [each.header.outcome for each in made] == ["staged"]
@@ -126,11 +140,11 @@ def test_a_column_that_one_coalition_withholds_is_recorded_in_neither(here: Stud
 def test_coalitions_that_permit_no_common_column_refuse(here: Studies) -> None:
     north, _ = clinic_and_institute(here, NO_DAYS, NOTHING_PERSONAL)
     north.make("secret_patients")
-    answer = north.step([OutputForm("released", columns=["age", "days"])], "secret_patients")
+    answer = north.step([OutputSpec("released", columns=["age", "days"])], "secret_patients")
     assert answer.outcome == "refuse"
     assert "extent_empty" in [cause.code for cause in answer.causes]
     with pytest.raises(NodeError, match="not been permitted by every coalition"):
-        north.bridge.start(StartForm(answer.intent, "released"))
+        north.bridge.start(StartRequest(answer.intent, "released"))
 
 
 @pytest.mark.parametrize("refusing", ["home", "study"])
@@ -171,15 +185,15 @@ def test_a_step_waits_for_the_approvals_of_both_at_the_same_time(here: Studies) 
     eventually(lambda: standings(north, "study") == ["permitted"])
     assert north.bridge.submit_step(form).outcome == "defer"
     with pytest.raises(NodeError, match="not been permitted by every coalition"):
-        north.bridge.start(StartForm(answer.intent, "released"))
+        north.bridge.start(StartRequest(answer.intent, "released"))
     approve_at_home(north.reader("home").intents()[0]["intent"])
     assert north.bridge.step(answer.intent, 10.0).outcome == "execute"
 
 
 BOTH = (
-    OutputForm("secret_patients", columns=list(PATIENTS), reads=[]),
-    OutputForm("released", columns=["age", "sex"], reads=["secret_patients"]),
-    OutputForm("secret_other", reads=["secret_patients"]),
+    OutputSpec("secret_patients", columns=list(PATIENTS), reads=[]),
+    OutputSpec("released", columns=["age", "sex"], reads=["secret_patients"]),
+    OutputSpec("secret_other", reads=["secret_patients"]),
 )
 
 
@@ -201,8 +215,8 @@ def test_partners_decide_only_on_their_part_of_a_step(here: Studies) -> None:
 def test_an_output_is_not_made_whose_parent_another_coalition_refuses(here: Studies) -> None:
     north, _ = clinic_and_institute(here, "", on("released", REFUSED))
     children = (
-        OutputForm("secret_child", reads=["released"]),
-        OutputForm("secret_last", reads=["secret_child"]),
+        OutputSpec("secret_child", reads=["released"]),
+        OutputSpec("secret_last", reads=["secret_child"]),
     )
     answer = north.step([*BOTH, *children])
     assert [each.asset for each in answer.outputs] == [f"{NORTH}/secret_patients", f"{NORTH}/secret_other"]
@@ -230,19 +244,21 @@ def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: Studies
     approve = officer(north, "home")
 
     def launch(run: str) -> None:
-        step = LaunchedStep("released", [OutputForm("released")])
-        form = LaunchForm("dagster", run, "job", DIGEST, [step], purpose="study", context=CONTEXT, holds=True)
+        step = LaunchStepSpec("released", [OutputSpec("released")])
+        form = LaunchRequest(
+            "dagster", run, "job", DIGEST, [step], purpose="study", context=CONTEXT, holds=True
+        )
         north.bridge.launch(form)
         eventually(
             lambda: "deferred" in standings(north, "home") and "asking" not in standings(north, "study")
         )
 
     def state(run: str) -> str:
-        return north.bridge.standings(StandingsForm([run]))[0].standing
+        return north.bridge.standings(RunStatusRequest([run]))[0].standing
 
     launch("first")
     assert state("first") == "waits"
-    assert len(north.bridge.end_run(EndedRunForm("first")).withdrawn) == 1
+    assert len(north.bridge.end_run(AbandonRunRequest("first")).withdrawn) == 1
     assert standings(north, "home") == ["withdrawn"]
     launch("second")
     approve(north.reader("home").waiting()[0]["intent"])
@@ -252,10 +268,10 @@ def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: Studies
 def test_many_partitions_begin_and_are_recorded_together(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     days = [f"2026-01-{day:02}" for day in range(1, 11)]
-    answer = north.step([OutputForm("released", day) for day in days])
-    first = north.bridge.start(StartForm(answer.intent, "released", days[0], also=days[1:]))
+    answer = north.step([OutputSpec("released", day) for day in days])
+    first = north.bridge.start(StartRequest(answer.intent, "released", days[0], also=days[1:]))
     one, *also = (
-        ActuationForm(answer.intent, started.start, "released", DIGEST, 1, "text/csv", day)
+        MaterializationRequest(answer.intent, started.start, "released", DIGEST, 1, "text/csv", day)
         for day, started in zip(days, (first, *first.also), strict=True)
     )
     assert len(north.bridge.actuate(replace(one, also=also)).also) == len(also)

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from comity.node.client import ActuationForm, NodeError, StartForm
+from comity.node.client import MaterializationRequest, NodeError, StartRequest
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.coalition.epoch_signing import certify
 from comity.node.core import service
 from comity.node.core.core import CoalitionCore
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
 from comity.protocol.errors import StoreError
 from command_line import comity
@@ -66,8 +66,8 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
     north.make("summary", "institute.example/released")
     partners = north.bridge.partner_assets()
     begun = north.step("other", "institute.example/released")
-    started = north.bridge.start(StartForm(begun.intent, "other"))
-    study = Home(north.home).coalitions()[1]
+    started = north.bridge.start(StartRequest(begun.intent, "other"))
+    study = NodeDirectory(north.home).coalitions()[1]
     sound = shutil.copy(study.coalition, tmp_path)
     north.stop()
     store = study.store.read_bytes()
@@ -78,7 +78,7 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
     assert north.bridge.partner_assets() == partners
     for call in (
         lambda: north.bridge.actuate(
-            ActuationForm(begun.intent, started.start, "other", "0" * 64, 1, "text/csv")
+            MaterializationRequest(begun.intent, started.start, "other", "0" * 64, 1, "text/csv")
         ),
         lambda: north.bridge.step(begun.intent),
         lambda: north.read("summary"),
@@ -107,13 +107,13 @@ def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here
     here.found("first", [north], policy({"*/one": "one"}))
     here.found("second", [north], policy({"*/two": "two"}))
     north.stop()
-    Home(north.home).coalition.write_text("broken")
+    NodeDirectory(north.home).coalition.write_text("broken")
     here.start(north)
     north.make("two", "ungoverned")
     assert north.step("free").outcome == "ungoverned"
     assert "first, which governs" in refusal(north, "one")
     north.stop()
-    Home(north.home).reach.write_text("{")
+    NodeDirectory(north.home).reach.write_text("{")
     here.start(north)
     assert "may govern" in refusal(north, "two")
 
@@ -124,7 +124,7 @@ def test_a_coalition_that_fails_is_closed(
 ) -> None:
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
     north, _ = clinic_and_institute(here)
-    store = Home(north.home).coalitions()[1].store
+    store = NodeDirectory(north.home).coalitions()[1].store
 
     def maintain(core: CoalitionCore) -> None:
         # A call of one coalition can meet the store of another.
@@ -148,7 +148,7 @@ def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_c
 ) -> None:
     north, _ = clinic_and_institute(here)
     north.stop()
-    for home, days_ago in zip(Home(north.home).coalitions(), (0, 11), strict=True):
+    for home, days_ago in zip(NodeDirectory(north.home).coalitions(), (0, 11), strict=True):
         file = read_coalition(home.coalition)
         author = hand_of(home).organization(None, file.coalition)
         short = certify(author, read_card(home.card), now() - days_ago * DAY_S, days=10, number=2)

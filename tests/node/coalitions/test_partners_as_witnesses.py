@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from comity.node.client.audit_client import AuditClient
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from memory_network import MemoryTransport
 from older_stores import sql
@@ -45,7 +45,7 @@ def told(sent, text):
 
 
 def turn_on(member):
-    with Home(member.home).config.open("a") as file:
+    with NodeDirectory(member.home).config.open("a") as file:
         file.write("[witness]\npartners = true\n")
 
 
@@ -55,7 +55,7 @@ def checkpoint(member, *coalitions):
 
 
 def stores(member):
-    return [each.store for each in Home(member.home).coalitions()]
+    return [each.store for each in NodeDirectory(member.home).coalitions()]
 
 
 def origin(store):
@@ -100,7 +100,7 @@ def test_partners_get_checkpoints_only_with_the_setting_and_pass_none_on(sent, h
     assert SOUTH not in told(sent, origin(study))
 
     north.says("audit", "--coalition", "home", "--out", here.place / "report")
-    said = comity("verify", here.place / "report", "--roots", Home(north.home).roots).output
+    said = comity("verify", here.place / "report", "--roots", NodeDirectory(north.home).roots).output
     assert all(
         f"Cosignatures from the unconfirmed key {member}/node/n1+" in said for member in (INSTITUTE, SOUTH)
     )

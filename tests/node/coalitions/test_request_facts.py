@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from comity.node.client import OutputForm, RefusalForm, SourcesForm
-from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client import OutputSpec, RefusalRequest, SourceManifest
+from comity.node.client.governance_schemas import ReleaseRequest
 from studies import (
     APPROVED,
     DEFERRED,
@@ -54,12 +54,12 @@ def clinic(here: Studies, north: Member, institute: Member) -> None:
     north.make("patients")
 
 
-def ask(north: Member, *outputs: OutputForm, **changes: Any) -> None:
+def ask(north: Member, *outputs: OutputSpec, **changes: Any) -> None:
     assert north.step(outputs, "patients", **{"wait_s": 0.0, **changes}).outcome in ("defer", "held")
 
 
-def code(wording: str) -> SourcesForm:
-    return SourcesForm(
+def code(wording: str) -> SourceManifest:
+    return SourceManifest(
         [{"assets.py": "00" * 32, "wording.py": wording * 32}], {"letters": [0], "pooled": [0]}
     )
 
@@ -85,9 +85,9 @@ def in_words(facts: Any) -> dict[str, str]:
 
 
 def see_a_result_wait(north: Member, version: str) -> None:
-    (cause,) = north.bridge.releasable(ReleaseForm(version, "*", copying=True)).causes
+    (cause,) = north.bridge.releasable(ReleaseRequest(version, "*", copying=True)).causes
     assert version in [row.get("version") for row in north.reader("study").waiting()]
-    north.bridge.refused(RefusalForm("study", "released", ["released"], cause.message, [cause.code]))
+    north.bridge.refused(RefusalRequest("study", "released", ["released"], cause.message, [cause.code]))
     for name in ("released", "study"):
         said = north.says("why", name)
         assert said.count("comity release approve") == said.count("release approve --coalition study") == 1, (
@@ -95,11 +95,11 @@ def see_a_result_wait(north: Member, version: str) -> None:
         )
 
     # Without declared columns, too, the facts name the columns that either coalition withholds.
-    ask(north, OutputForm("released", reversible=True), run="bare")
+    ask(north, OutputSpec("released", reversible=True), run="bare")
     assert "drop <name> and <sex>." in facts(north, "study", "bare")["Withheld or masked"]
     officer(north, "study")(waits := newest(north, "study", "bare"))
     newer = north.work(north.bridge.step(waits, 20.0))["released"].actuation
-    north.bridge.releasable(ReleaseForm(newer, "*", copying=True))
+    north.bridge.releasable(ReleaseRequest(newer, "*", copying=True))
     for result in (version, newer):
         shown = in_words(north.reader("study").result(result)["facts"])
         assert "was required to drop <name> and <sex>." in shown["Withheld or masked"]
@@ -117,7 +117,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     patients = f"<patients>: <personal> data owned by {NORTH}. <identifier> columns: <id>. <personal> columns: <name>."
 
     # Letters are no table, so the records of the input have to tell.
-    ask(north, OutputForm("letters", external_effect=True), run="letters", purpose="care", sources=code("aa"))
+    ask(north, OutputSpec("letters", external_effect=True), run="letters", purpose="care", sources=code("aa"))
     said = facts(north, "home", "letters")
     assert said["Requester"] == f"The automated pipeline <automation/dagster> at {NORTH}."
     assert said["Data read"].startswith(patients)
@@ -132,7 +132,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     assert '"patients": "personal" data' in north.says("intent", "show", letters)
 
     officer(north, "home")(letters)
-    ask(north, OutputForm("letters", columns=["name"], external_effect=True), run="again", sources=code("bb"))
+    ask(north, OutputSpec("letters", columns=["name"], external_effect=True), run="again", sources=code("bb"))
     changed = facts(north, "home", "again")["Changes since the last approval"]
     for line in (
         "changed in <wording.py>.",
@@ -143,7 +143,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     assert changed.endswith("Unchanged: output names, inputs, requester, and coalition rules.")
 
     # Only the clinic's own node knows the names of data that cross into the study.
-    released = OutputForm("released", columns=["name", "id", "days", "sex"], reversible=True)
+    released = OutputSpec("released", columns=["name", "id", "days", "sex"], reversible=True)
     ask(north, released, run="study")
     for member in (north, institute):
         said = facts(member, "study", "study")
@@ -159,7 +159,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
         )
 
     # A partner's people find a request whose code they have to review.
-    ask(north, OutputForm("pooled"), run="review", sources=code("aa"))
+    ask(north, OutputSpec("pooled"), run="review", sources=code("aa"))
     said = facts(institute, "study", "review")
     assert "no record of a valid review" in said["Code"]
     assert "The rules do not allow any other member to receive a copy." in said["Recipients"]
@@ -170,8 +170,8 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     see_a_result_wait(north, north.work(north.bridge.step(waits, 20.0))["released"].actuation)
 
     # A classed column is not lost among many others.
-    wide = [OutputForm(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]
-    ask(north, *wide, OutputForm("wide_last", columns=["days", "name", "email"]), run="wide")
+    wide = [OutputSpec(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]
+    ask(north, *wide, OutputSpec("wide_last", columns=["days", "name", "email"]), run="wide")
     said = facts(north, "home", "wide")
     assert "<personal> columns: <name>." in said["Data written"]
     assert "unclassified, but their names suggest personal data: <email>." in said["Data written"]

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from agents import Holder, officer
-from comity.node.client import NodeError, OutputForm, ReadForm, StartForm
-from comity.node.client.governance_schemas import ReleaseForm
-from comity.node.client.launch_schemas import LaunchedStep, LaunchForm
-from comity.node.client.step_schemas import CheckForm, FailureForm
+from comity.node.client import NodeError, OutputSpec, ReadRequest, StartRequest
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
+from comity.node.client.step_schemas import CheckRequest, FailureRequest
 from comity.node.core import service
 from comity.node.data_subjects.subject_client import permit_values
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.restore_history import undone
 from comity.node.signing.context import now
 from comity.protocol.serialization.identifiers import sha256
@@ -74,7 +74,7 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     north, _ = clinic_and_institute(here, WITHDRAWN)
     north.make("withdrawals")
     made = north.make("released", columns=["id"])
-    released = [OutputForm("released", columns=["id"])]
+    released = [OutputSpec("released", columns=["id"])]
     said = restore(here, north, backup(north))
     assert said["lists"] == [f"{NORTH}/withdrawals"]
     assert "home is using the rules from epoch" in said["undone"][1]
@@ -83,11 +83,11 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     waits(lambda: north.step(released))
     waits(lambda: north.step("summary", "released"))
     assert north.bridge.explain(north.form(released)).outcome == "defer"
-    launch = LaunchForm(
-        "dagster", "held", "job", DIGEST, [LaunchedStep("released", released)], purpose="study"
+    launch = LaunchRequest(
+        "dagster", "held", "job", DIGEST, [LaunchStepSpec("released", released)], purpose="study"
     )
     assert north.bridge.launch(launch).steps[0].outcome == "defer"
-    copy = north.bridge.releasable(ReleaseForm(made.actuation, INSTITUTE, copying=True))
+    copy = north.bridge.releasable(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
     assert (copy.allowed, copy.causes[0].code) == (False, "restore_unconfirmed")
     north.make("beds")
 
@@ -103,7 +103,7 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     assert north.step(released).outcome == "restrict"
     assert not north.comity("node", "restore", "--confirm")["confirmed"]
     assert not warned(north)
-    assert ["operator confirmed" in each for each in undone(Home(north.home))] == [True, True]
+    assert ["operator confirmed" in each for each in undone(NodeDirectory(north.home))] == [True, True]
 
     permitted = north.step(released)
     (north.home / "restored.json").write_text("[")
@@ -117,7 +117,7 @@ def test_a_list_waits_in_audit_mode_and_until_it_is_made_again(here: Studies) ->
     north.make("beds")
     north.make("withdrawals")
     made = north.make("released", columns=["id"])
-    released = [OutputForm("released", columns=["id"])]
+    released = [OutputSpec("released", columns=["id"])]
     permitted = north.step(released)
 
     def see_all_wait(advice: str) -> None:
@@ -126,7 +126,7 @@ def test_a_list_waits_in_audit_mode_and_until_it_is_made_again(here: Studies) ->
                 request()
             assert raised.value.hint == advice
         assert north.bridge.explain(north.form(released)).outcome == "defer"
-        copy = north.bridge.releasable(ReleaseForm(made.actuation, INSTITUTE, copying=True))
+        copy = north.bridge.releasable(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
         assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
 
     north.comity("observe", "start", "withdrawals")
@@ -160,7 +160,9 @@ def test_a_table_from_after_the_backup_is_to_be_made_again(here: Studies) -> Non
     later = north.work(north.step("secret_patients"), b"later")["secret_patients"]
     restore(here, north, file)
     intent = north.step("letters", "secret_patients").intent
-    form = ReadForm(intent, "secret_patients", sha256(b"later").hex(), len(b"later"), sidecar=later.sidecar)
+    form = ReadRequest(
+        intent, "secret_patients", sha256(b"later").hex(), len(b"later"), sidecar=later.sidecar
+    )
     assert "Materialize the asset again" in north.bridge.read(form).causes[0].message
     north.make("secret_patients")
     assert north.read("secret_patients").admitted
@@ -187,7 +189,7 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
     file = backup(north)
     north.comity("key", "stolen", stolen.name)
     north.comity("agent", "suspend", suspended.name)
-    north.bridge.check(CheckForm("released", version, "has_rows", passed=False))
+    north.bridge.check(CheckRequest("released", version, "has_rows", passed=False))
     adverse = ("revocation", "suspension", "observation")
     eventually(lambda: sum(each.header.member == NORTH for each in institute.records("study", *adverse)) == 4)
     institute.stop()
@@ -228,7 +230,7 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
 
     # It also holds while the coalition with the records is out.
     north.stop()
-    study = Home(north.home).coalitions()[1].store
+    study = NodeDirectory(north.home).coalitions()[1].store
     sound = study.read_bytes()
     study.write_bytes(b"damaged" * 1_000)
     here.start(north)
@@ -267,16 +269,16 @@ def test_the_table_of_cursors_holds_only_cursors(here: Studies) -> None:
     """After work in two coalitions, events that wait, questions by asset, and a restore."""
     north, _ = clinic_and_institute(here)
     with receiver() as gone:
-        with_endpoint(Home(north.home), gone.url)
+        with_endpoint(NodeDirectory(north.home), gone.url)
     here.restart(north)
     north.make("patients")
     north.make("released", "patients")
     intent = north.step("beds", run="fails").intent
-    north.bridge.start(StartForm(intent, "beds"))
-    assert north.bridge.failed(FailureForm(intent, "fails")).starts == 1
+    north.bridge.start(StartRequest(intent, "beds"))
+    assert north.bridge.failed(FailureRequest(intent, "fails")).starts == 1
     assert north.comity("uses", "patients", "--coalition", "home")["uses"]
     restore(here, north, backup(north))
-    own, study = (each.store for each in Home(north.home).coalitions())
+    own, study = (each.store for each in NodeDirectory(north.home).coalitions())
     eventually(lambda: sql(study, "SELECT * FROM regained") and sql(study, "SELECT * FROM cursors"))
     assert sql(own, "SELECT failures_sent, failures FROM lineage_outbox") == [(0, 1)]
     assert no_cursors(own) == no_cursors(study) == []
@@ -285,4 +287,4 @@ def test_the_table_of_cursors_holds_only_cursors(here: Studies) -> None:
 @pytest.mark.quick
 def test_a_note_with_invalid_utf8_is_damaged(tmp_path) -> None:
     (tmp_path / "restored.json").write_bytes(b'[{"key": "\xff"}]')
-    assert "has not confirmed" in undone(Home(tmp_path))[0]
+    assert "has not confirmed" in undone(NodeDirectory(tmp_path))[0]

@@ -14,14 +14,14 @@ import pytest
 
 import studies as support
 from agents import Holder
-from comity.node.client import NodeError, OutputForm, StartForm
+from comity.node.client import NodeError, OutputSpec, StartRequest
 from comity.node.client.audit_client import AuditClient
-from comity.node.client.governance_schemas import ReleaseForm
-from comity.node.client.launch_schemas import LaunchedStep, LaunchForm
-from comity.node.client.step_schemas import CheckForm
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
+from comity.node.client.step_schemas import CheckRequest
 from comity.node.clock import SystemClock
 from comity.node.coalition.cards import read_card, write_card
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
@@ -58,7 +58,7 @@ def witnessed(member: Member) -> None:
 
 
 def stores(member: Member) -> list[Path]:
-    return [each.store for each in Home(member.home).coalitions()]
+    return [each.store for each in NodeDirectory(member.home).coalitions()]
 
 
 def signed(member: Member) -> list[Any]:
@@ -111,14 +111,14 @@ def test_a_node_signs_nothing_until_it_has_a_new_key(here: Studies) -> None:
 
     for is_later in (False, True):
         command = refused(lambda: north.step("summary"))
-        refused(lambda: north.bridge.start(StartForm(permitted.intent, "beds", "")))
-        refused(lambda: north.bridge.check(CheckForm("released", version, "has_rows", passed=False)))
-        launch = LaunchForm(
-            "dagster", "held", "job", DIGEST, [LaunchedStep("a", [OutputForm("a")])], purpose="study"
+        refused(lambda: north.bridge.start(StartRequest(permitted.intent, "beds", "")))
+        refused(lambda: north.bridge.check(CheckRequest("released", version, "has_rows", passed=False)))
+        launch = LaunchRequest(
+            "dagster", "held", "job", DIGEST, [LaunchStepSpec("a", [OutputSpec("a")])], purpose="study"
         )
         (step,) = north.bridge.launch(launch).steps
         assert (step.outcome, step.causes[0].code) == ("defer", "store_set_back")
-        copy = north.bridge.releasable(ReleaseForm(version, INSTITUTE, copying=True))
+        copy = north.bridge.releasable(ReleaseRequest(version, INSTITUTE, copying=True))
         assert (copy.allowed, copy.causes[0].code) == (False, "store_set_back")
         assert agent.call("assets")["code"] == "store_set_back"
         assert "store_set_back" in north.says("why", waiting, status=None)

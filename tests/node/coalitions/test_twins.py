@@ -11,13 +11,20 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.node.client import ActuationForm, DiscardForm, NodeError, OutputForm, StartForm, TermForm
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import CheckForm, WithheldForm
+from comity.node.client import (
+    CodedReason,
+    DiscardRequest,
+    MaterializationRequest,
+    NodeError,
+    OutputSpec,
+    StartRequest,
+)
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import CheckRequest, WithheldData
 from comity.node.data_subjects.subject_client import send_index
-from comity.node.data_subjects.subject_index import Subjects
+from comity.node.data_subjects.subject_index import SubjectSet
 from comity.node.intents.deciding import intent_submission
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.control_changes import CONTROLS
 from comity.protocol.serialization.body_decoding import decode_body
 from organizations import DIGEST
@@ -35,7 +42,7 @@ def here() -> Iterator[Studies]:
 @contextmanager
 def lost_at_home(here: Studies, member: Member, *, is_out_first: bool = False) -> Generator[None]:
     """Leave the stores as a kill does before the coalition of one has committed, and start the node again."""
-    store = Home(member.home).store
+    store = NodeDirectory(member.home).store
     with closing(sqlite3.connect(":memory:")) as before:
         with closing(sqlite3.connect(store)) as live:
             live.backup(before)
@@ -78,30 +85,30 @@ def require_twins(member: Member, **counts: int) -> None:
 
 def test_starts_discards_versions_and_checks_get_their_twins(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
-    intent = north.step([OutputForm("released", key, ["sex", "a b"]) for key in "ab"]).intent
-    start = StartForm(intent, "released", "a", also=["b"])
+    intent = north.step([OutputSpec("released", key, ["sex", "a b"]) for key in "ab"]).intent
+    start = StartRequest(intent, "released", "a", also=["b"])
     with lost_at_home(here, north):
         begun = north.bridge.start(start).start
     require_twins(north, start=1)
 
     with lost_at_home(here, north):
         north.bridge.discard(
-            DiscardForm(intent, begun, "released", DIGEST, 1, "text/csv", [TermForm("why")], "a")
+            DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", [CodedReason("why")], "a")
         )
     require_twins(north, start=1, actuation=1, verification=1)
 
-    withheld = [WithheldForm("min_group_rows", "sex", 2, ["x"])]
-    made = ActuationForm(
+    withheld = [WithheldData("min_group_rows", "sex", 2, ["x"])]
+    made = MaterializationRequest(
         intent, begun, "released", DIGEST, 7, "text/csv", "b", 3, ["sex", "a b"], 5, withheld
     )
-    made = replace(made, subjects=send_index(north.bridge, begun, "b", Subjects("id", ["4711"])))
+    made = replace(made, subjects=send_index(north.bridge, begun, "b", SubjectSet("id", ["4711"])))
     with lost_at_home(here, north, is_out_first=True):
         version = north.bridge.actuate(made).actuation
     require_twins(north, actuation=2)
     assert [len(north.comity("withheld", "--coalition", name)["withheld"]) for name in BOTH] == [1, 1]
 
     with lost_at_home(here, north):
-        north.bridge.check(CheckForm("released", version, "has_rows", passed=True, partition="b"))
+        north.bridge.check(CheckRequest("released", version, "has_rows", passed=True, partition="b"))
     here.restart(north)
     require_twins(north, start=1, actuation=2, verification=1, observation=1)
     assert north.step("summary", "released@b").outcome == "execute"
@@ -113,21 +120,21 @@ def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
 ) -> None:
     north, _ = clinic_and_institute(here, "", on("pooled", DEFERRED, APPROVED))
     intent = north.step("released").intent
-    begun = north.bridge.start(StartForm(intent, "released")).start
+    begun = north.bridge.start(StartRequest(intent, "released")).start
     north.stop()
-    with closing(sqlite3.connect(Home(north.home).store)) as store, store:
+    with closing(sqlite3.connect(NodeDirectory(north.home).store)) as store, store:
         store.execute("DELETE FROM records WHERE kind = 'start'")
     monkeypatch.setattr("comity.node.maintenance.coalition_store_repair.NEWEST_MAX", 0)
     here.start(north)
     with pytest.raises(NodeError, match="no start record"):
-        north.bridge.discard(DiscardForm(intent, begun, "released", DIGEST, 1, "text/csv", []))
+        north.bridge.discard(DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", []))
     require_twins(north, actuation=0)
 
     file_step, filed = intent_submission.file_step, []
 
     def file_in_the_study_only(core: Any, *more: Any) -> bytes:
         if core.is_alone:
-            raise Refused("starting", "the node is killed here")
+            raise RequestRefusedError("starting", "the node is killed here")
         filed.append(file_step(core, *more))
         return filed[-1]
 
@@ -138,7 +145,7 @@ def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
                 north.step(asset, **changes)
     eventually(lambda: len(north.records("study", "permit")) == 2)
     with pytest.raises(NodeError, match="has no intent"):
-        north.bridge.start(StartForm(filed[1].hex(), "released"))
+        north.bridge.start(StartRequest(filed[1].hex(), "released"))
     here.restart(north)
     standings = {each["intent"]: each["standing"] for each in north.reader("study").intents()}
     assert standings[filed[0].hex()] == "withdrawn"

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from alliances import Alliance, Region
-from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
-from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client import MaterializationRequest, NodeError, OutputSpec, StartRequest
+from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.data_subjects.subject_client import permit_values, send_index
-from comity.node.data_subjects.subject_index import Subjects
+from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 from comity.protocol.serialization.identifiers import sha256
@@ -49,15 +49,15 @@ def record(
     member: Member, asset: str, *inputs: str, people: str | None = None, media_type: str = "text/csv"
 ) -> str:
     """Make a version. Each letter of `people` is one entry of a list."""
-    answer = member.step([OutputForm(asset, columns=["id"], reversible=True)], *inputs)
+    answer = member.step([OutputSpec(asset, columns=["id"], reversible=True)], *inputs)
     whole = answer.outputs[0].asset
-    start = member.bridge.start(StartForm(answer.intent, whole, "", copies=True)).start
+    start = member.bridge.start(StartRequest(answer.intent, whole, "", copies=True)).start
     content = b"rows" if people is None else people.encode()
-    form = ActuationForm(
+    form = MaterializationRequest(
         answer.intent, start, whole, sha256(content).hex(), len(content), media_type, columns=["id"]
     )
     if people is not None:
-        form = replace(form, subjects=send_index(member.bridge, start, "", Subjects("id", list(people))))
+        form = replace(form, subjects=send_index(member.bridge, start, "", SubjectSet("id", list(people))))
     return member.bridge.actuate(form).actuation
 
 
@@ -100,7 +100,7 @@ def test_nobody_admits_old_versions_or_what_was_made_from_them(here: Studies, *,
     assert (refused.outcome, {cause.code for cause in refused.causes}) == ("refuse", {"out_of_date"})
     refused = north.step("released", POOLED)
     assert (refused.outcome, {cause.code for cause in refused.causes}) == ("refuse", {"out_of_date"})
-    copy = north.bridge.releasable(ReleaseForm(old, INSTITUTE, copying=True))
+    copy = north.bridge.releasable(ReleaseRequest(old, INSTITUTE, copying=True))
     assert (copy.allowed, [cause.code for cause in copy.causes]) == (False, ["copy_outdated"])
     assert institute.bridge.partner_assets() == []
     assert "out of date" in institute.says("why", "pooled", status=None)
@@ -209,7 +209,7 @@ def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(here: Studie
         here.found("study", [north, institute], IN_STUDY)
     record(north, "people", people="a")
     record(north, "cohort")
-    permitted = north.step([OutputForm("released", columns=["id"])])
+    permitted = north.step([OutputSpec("released", columns=["id"])])
     for request in (
         lambda: north.step("pooled", "cohort"),
         lambda: permit_values(north.bridge, permitted.intent),

@@ -11,12 +11,18 @@ import trio
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.invalidation import mark as aftermath_mark
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import certificate_records
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import CheckForm, ReadForm, StartForm, TermForm, VerificationForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import (
+    CheckRequest,
+    CodedReason,
+    ReadRequest,
+    StartRequest,
+    VerificationRequest,
+)
 from comity.node.core import versions_to_recheck
-from comity.node.core.outgoing import Wake
+from comity.node.core.outgoing import ScheduledWakeup
 from comity.node.intents.execution import reads, starts, verifications
 from comity.node.intents.execution.sidecars import sidecar_for
 from comity.node.views import lineage as ancestry
@@ -108,7 +114,7 @@ async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which
         content = bytes_of[version]
         sidecar = sidecar_for(north.core, version)
         return reads.read(
-            north.core, ReadForm(intent, A, sha256(content).hex(), len(content), sidecar=sidecar)
+            north.core, ReadRequest(intent, A, sha256(content).hex(), len(content), sidecar=sidecar)
         )
 
     assert read(second).admitted
@@ -125,7 +131,7 @@ async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which
     assert "clinic-north.example/plain/a was rolled back from generation 2" in refused.causes[0].message
     assert read(first).admitted
     answer = await asked(north, world, "plain/a", run="3")
-    started = await north.service.call(lambda: starts.start(north.core, StartForm(answer.intent, A)))
+    started = await north.service.call(lambda: starts.start(north.core, StartRequest(answer.intent, A)))
     assert started.put_back == sha256(bytes_of[first]).hex()
 
 
@@ -184,7 +190,7 @@ async def test_a_check_that_passes_after_all_takes_marks_back(autojump_clock) ->
         b = await make(institute, world, "plain/b", A)
 
         async def check(*, passed: bool) -> None:
-            form = CheckForm("plain/a", a.hex(), "rows_there", passed)
+            form = CheckRequest("plain/a", a.hex(), "rows_there", passed)
             await north.service.call(lambda: verifications.checked(north.core, form))
 
         await check(passed=False)
@@ -201,13 +207,13 @@ async def test_a_check_that_passes_after_all_takes_marks_back(autojump_clock) ->
 async def test_only_a_check_looks_again_at_what_failed_one(autojump_clock, world, north):
     a = await make(north, world, "plain/a")
     content = b"plain/a 1"
-    form = ReadForm("", A, sha256(content).hex(), len(content))
+    form = ReadRequest("", A, sha256(content).hex(), len(content))
 
     def admitted(*, to_check: bool, intent: str = "") -> bool:
         asked = dataclasses.replace(form, to_check=to_check, intent=intent)
         return bool(reads.read(north.core, asked).admitted)
 
-    failed = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
+    failed = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
     await north.service.call(lambda: verifications.checked(north.core, failed))
     assert (admitted(to_check=False), admitted(to_check=True)) == (False, True)
     uses = await asked(north, world, "plain/b", A)
@@ -218,7 +224,7 @@ async def test_only_a_check_looks_again_at_what_failed_one(autojump_clock, world
 
 async def test_a_warning_of_a_check_bars_nobody(autojump_clock, world, nodes, north):
     a = await make(north, world, "plain/a")
-    form = CheckForm("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
+    form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
     await north.service.call(lambda: verifications.checked(north.core, form))
     assert (await asked(nodes[INSTITUTE], world, "plain/b", A)).outcome == "execute"
 
@@ -282,11 +288,11 @@ async def test_only_what_was_promoted_is_verified(autojump_clock, world, north):
         (bytes.fromhex(said.verification), "not_found"),
         (sha256(b"none"), "not_found"),
     ):
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(RequestRefusedError) as caught:
             await say(north, version)
         assert caught.value.code == code
     taken: Any = next(r for r in north.core.holdings.state.of_kind("actuation"))
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(RequestRefusedError) as caught:
         await say(north, taken.id)
     assert caught.value.code == "not_promoted"
 
@@ -316,7 +322,7 @@ async def test_a_version_that_was_passed_over_is_not_gone_back_to(autojump_clock
 async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump_clock, world, north):
     first = await make(north, world, "plain/a")
     second = await make(north, world, "plain/a", run="2")
-    form = CheckForm("plain/a", first.hex(), "rows_there", passed=False)
+    form = CheckRequest("plain/a", first.hex(), "rows_there", passed=False)
     await north.service.call(lambda: verifications.checked(north.core, form))
     await say(north, second)
     await until(lambda: spoken_of(north, second))
@@ -360,7 +366,7 @@ async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(auto
     assert marks_by(board, b) == marks_by(north, b) == [NORTH]
     # Another word against the same version, at another time, says nothing new of what was made from it.
     await let_pass(3)
-    again = VerificationForm(a.hex(), "failed", checks=[TermForm("columns_wrong")])
+    again = VerificationRequest(a.hex(), "failed", checks=[CodedReason("columns_wrong")])
     await north.service.call(lambda: verifications.verify_version(north.core, again))
     await until(lambda: len(reports_on(north.core, a)["said"]) == 3)
     await let_pass(3)
@@ -395,7 +401,7 @@ async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump_
     mark = author.write("observation", body, START, subject=(b,), outcome="disputed")
     known = [r.record for i in tuple(held._execution) if (r := held.get(i)) is not None]
     for forgotten in (frozenset({a}), frozenset[bytes]()):
-        partly = Holdings(ENGINES)
+        partly = RecordSet(ENGINES)
         partly.adopt(world.genesis)
         partly.admit([*world.common, mark, *(r for r in known if r.id not in forgotten)])
         said = aftermath_mark(partly, author, made, START + 1)
@@ -409,5 +415,5 @@ def test_what_is_left_to_look_at_wakes_the_node(monkeypatch: pytest.MonkeyPatch)
     south = world[SOUTH]
     core = still(world, NORTH)
     core.admit([south.observe(sha256(bytes([n])), "failed") for n in range(3)])
-    wakes = [any(isinstance(each, Wake) for each in core.drain()) for _ in range(4)]
+    wakes = [any(isinstance(each, ScheduledWakeup) for each in core.drain()) for _ in range(4)]
     assert wakes == [True, True, False, False]

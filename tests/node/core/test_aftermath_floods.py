@@ -11,7 +11,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.invalidation import MARKS_MAX, version_findings
 from comity.node.core import versions_to_recheck
 from comity.node.core.core import CoalitionCore
-from comity.protocol.bodies.execution import Actuation, Content, Metering, Observation
+from comity.protocol.bodies.execution import Content, MaterializationRecord, Metering, Observation
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.governance_state import GovernanceState
@@ -35,7 +35,7 @@ def version(
     writer: Organization, partition: str, *inputs: bytes, owners: tuple[str, ...], **state: Any
 ) -> SignedRecord:
     """What a member says that it made, under a permit that nobody gave, and whose it says that it is."""
-    body = Actuation(
+    body = MaterializationRecord(
         salt=NO_SALT,
         intent=writer.intent("plain/a").id,
         permit=sha256(b"permit"),

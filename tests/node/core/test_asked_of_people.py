@@ -9,10 +9,10 @@ import msgspec
 import pytest
 import trio.testing
 
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.node.derived_state.approvers import CREDENTIALS_MAX, approvals_by, credential_rows
 from comity.node.intents.submitted_records import submit_record
-from comity.node.notify.notifications import IntentChanges, situation
+from comity.node.notify.notifications import IntentChangeDetector, situation
 from comity.node.signing.approvals_and_tickets import approval
 from comity.node.views.intents_and_decisions import decisions
 from comity.node.views.waiting_list import waiting
@@ -64,7 +64,7 @@ async def test_an_approval_under_a_partners_credential_reaches_whoever_asks(
         await until(lambda: waits(south) == {asked.intent})
         shown = page_views.intent(south.core, intent, PUBLIC)
         assert [row["member"] for row in shown["entitlements"] if row["may"]] == [SOUTH, NORTH]
-        holder = Author(NORTH, key(OFFICER), sha256(b"salt"), other.id, world[SOUTH].coalition)
+        holder = SigningIdentity(NORTH, key(OFFICER), sha256(b"salt"), other.id, world[SOUTH].coalition)
         record = approval(holder, south.core.holdings.get(intent).record, hours=1)
         said = await south.service.call(lambda: submit_record(south.core, record.encoded()))
         assert said["told"] == [INSTITUTE]
@@ -180,7 +180,7 @@ async def test_why_finds_what_was_asked_for_before_much_else(autojump_clock: tri
             assert [each["intent"]["intent"] for each in found] == [asked.intent]
 
 
-def told(node: RunningNode, teller: IntentChanges) -> list[str]:
+def told(node: RunningNode, teller: IntentChangeDetector) -> list[str]:
     found = teller.news(situation(node.core, teller.told, teller.wrong))
     return [each.event for each in found]
 
@@ -196,10 +196,10 @@ async def test_whose_people_approved_hears_what_came_of_it(
         asked = await submit(nodes[INSTITUTE], world, step("pooled"))
         south, intent = nodes[SOUTH], bytes.fromhex(asked.intent)
         await until(lambda: waits(south) == {asked.intent})
-        teller = IntentChanges()
+        teller = IntentChangeDetector()
         assert told(south, teller) == ["waits"]
         monkeypatch.setattr("comity.node.signing.approvals_and_tickets.now", south.core.clock.now)
-        holder = Author(SOUTH, key(OFFICER), sha256(b"salt"), own.id, world[SOUTH].coalition)
+        holder = SigningIdentity(SOUTH, key(OFFICER), sha256(b"salt"), own.id, world[SOUTH].coalition)
         record = approval(holder, south.core.holdings.get(intent).record, hours=1)
         await south.service.call(lambda: submit_record(south.core, record.encoded()))
         assert waits(south) == set()
@@ -223,7 +223,7 @@ async def test_whose_people_approved_hears_what_came_of_it(
 async def test_of_many_refusals_at_once_each_is_told(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes:
-        teller = IntentChanges()
+        teller = IntentChangeDetector()
         assert told(nodes[NORTH], teller) == []
         for number in range(100):
             await submit(nodes[NORTH], world, step(f"forbidden/{number}", run=f"run-{number}"))

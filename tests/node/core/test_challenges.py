@@ -6,7 +6,7 @@ from attested import challenges
 from comity.node.core.challenges import RENEW_S, taken_challenge
 from comity.node.core.peer_requests import answer_peer
 from comity.protocol.exchange.frames import (
-    AskChallengeFrame,
+    ChallengeRequestFrame,
     ProblemFrame,
     RecordsFrame,
     decode_answer,
@@ -19,12 +19,12 @@ from world import INSTITUTE, NORTH, SOUTH, START, World
 def test_each_challenge_is_new_and_its_author_keeps_none() -> None:
     world = World()
     north, institute = still(world, NORTH), still(world, INSTITUTE)
-    answers = [answer_peer(north, encode_frame(AskChallengeFrame())) for _ in range(2)]
+    answers = [answer_peer(north, encode_frame(ChallengeRequestFrame())) for _ in range(2)]
     taken = [taken_challenge(institute, NORTH, each) for each in answers]
     assert taken[0].body.nonce != taken[1].body.nonce
     assert (len(institute.store.get([each.id for each in taken])), north.store.get([taken[0].id])) == (2, [])
     refused = decode_answer(
-        answer_peer(north, encode_frame(AskChallengeFrame(b"no certificate", b"\0\1\0\x0b")))
+        answer_peer(north, encode_frame(ChallengeRequestFrame(b"no certificate", b"\0\1\0\x0b")))
     )
     assert isinstance(refused, ProblemFrame)
 

@@ -16,12 +16,12 @@ from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.next_epoch import SILENCE_S
-from comity.node.core.outgoing import OutgoingOffer
+from comity.node.core.outgoing import OutgoingRecords
 from comity.node.core.peer_requests import answer_peer
 from comity.node.intents.submitted_records import submit_record
-from comity.node.store.rows import Cursor
+from comity.node.store.rows import FeedCursor
 from comity.node.views.member_problems import problem_of
 from comity.protocol.bodies.governance import Commit, Member, Prepare
 from comity.protocol.errors import DecodeError
@@ -48,7 +48,7 @@ class Town:
         self.down = set(down)
 
     def core(self, name: str) -> CoalitionCore:
-        identity = Identity(name, f"spiffe://{name}/node/n1", self.world[name].node)
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", self.world[name].node)
         epochs = [self.world.genesis, *reversed(self.stores[name].of_kind("epoch"))]
         core = CoalitionCore(
             identity, self.stores[name], self.clock, ENGINES, epochs, callbacks=DENY_ALL, catches_up=True
@@ -65,7 +65,7 @@ class Town:
                 if name in self.down:
                     continue
                 for item in core.drain():
-                    if isinstance(item, OutgoingOffer):
+                    if isinstance(item, OutgoingRecords):
                         busy = True
                         for other in set(item.members) & self.cores.keys() - self.down:
                             told = answer_peer(self.cores[other], item.frame)
@@ -197,7 +197,7 @@ def test_a_node_that_was_upgraded_late_takes_the_epochs_that_its_earlier_release
     board, north = town.cores[BOARD], town.stores[NORTH]
     end = north.feed(board.coalition, 0, records_max=1, bytes_max=1).end
     # Releases before ballots remember a position under the peer's name, whatever they refused before it.
-    board.store.set_cursor(NORTH, board.coalition, Cursor(north.incarnation, end))
+    board.store.set_cursor(NORTH, board.coalition, FeedCursor(north.incarnation, end))
     town.pull(BOARD, NORTH)
     assert town.numbers()[BOARD] == 1
 

@@ -10,18 +10,18 @@ import pytest
 import trio.testing
 
 from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
-from comity.attestation.state_machines.requester import IntentFiled, SendAsk
+from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
-from comity.node.core.outgoing import GovernanceChanged, OutgoingAsk, Wake
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.outgoing import GovernanceChanged, OutgoingVoteRequest, ScheduledWakeup
 from comity.node.core.peer_requests import answer_peer
 from comity.node.store.queries import Store
 from comity.node.store.rows import IntentRow
 from comity.protocol.exchange.frames import (
-    Answer,
-    AskFrame,
     PageFrame,
+    PeerResponse,
     VoteFrame,
+    VoteRequestFrame,
     decode_answer,
     encode_frame,
 )
@@ -48,17 +48,17 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
 def core_of(
     world: World, name: str, store: Store, clock: ManualClock, epochs: tuple[SignedRecord, ...] = ()
 ) -> CoalitionCore:
-    identity = Identity(name, f"spiffe://{name}/node/n1", world[name].node)
+    identity = NodeIdentity(name, f"spiffe://{name}/node/n1", world[name].node)
     core = CoalitionCore(identity, store, clock, ENGINES, epochs or (world.genesis,), callbacks=DENY_ALL)
     core.admit(world.common)
     return core
 
 
 def wakes(core: CoalitionCore) -> list[float]:
-    return [item.at for item in core.drain() if isinstance(item, Wake)]
+    return [item.at for item in core.drain() if isinstance(item, ScheduledWakeup)]
 
 
-def answered(core: CoalitionCore, request: bytes) -> Answer:
+def answered(core: CoalitionCore, request: bytes) -> PeerResponse:
     data = answer_peer(core, request)
     assert isinstance(data, bytes)
     return decode_answer(data)
@@ -190,8 +190,8 @@ def test_rival_that_came_with_an_ask_is_found_after_a_restart(store: Store) -> N
     for number, made in enumerate((one, two)):
         intent = institute.intent("plain/x", inputs=(made.id,), run=f"x-{number}")
         effects = institute.requester.handle(START, IntentFiled(intent))
-        (sent,) = [effect for effect in effects if isinstance(effect, SendAsk)]
-        frame = AskFrame(ask=sent.ask.encoded(), records=tuple(r.encoded() for r in sent.attached))
+        (sent,) = [effect for effect in effects if isinstance(effect, SendVoteRequest)]
+        frame = VoteRequestFrame(ask=sent.ask.encoded(), records=tuple(r.encoded() for r in sent.attached))
         assert isinstance(answered(core, encode_frame(frame)), VoteFrame)
     again = core_of(world, NORTH, store, ManualClock(START + 60, started=START))
     assert rivals(again, two) == [one.id]
@@ -248,9 +248,9 @@ def test_the_first_run_under_a_ticket_is_known_after_a_restart(store: Store, by:
         (sent,) = [
             effect
             for effect in institute.requester.handle(START, IntentFiled(intent, (ticket,)))
-            if isinstance(effect, SendAsk)
+            if isinstance(effect, SendVoteRequest)
         ]
-        frame = AskFrame(ask=sent.ask.encoded(), records=tuple(r.encoded() for r in sent.attached))
+        frame = VoteRequestFrame(ask=sent.ask.encoded(), records=tuple(r.encoded() for r in sent.attached))
         assert isinstance(answered(core, encode_frame(frame)), VoteFrame)
     again = core_of(world, name, store, ManualClock(START + 60, started=START))
     second = institute.intent("plain/y", who="operator/a", run="run-2", under=ticket)
@@ -289,7 +289,9 @@ def test_an_ask_for_a_round_that_the_store_knows_never_leaves(store: Store) -> N
     intent = north.intent("plain/a")
     clock = ManualClock(START, started=START - 60)
     core = core_of(world, NORTH, store, clock)
-    (sent,) = [e for e in north.requester.handle(START, IntentFiled(intent)) if isinstance(e, SendAsk)]
+    (sent,) = [
+        e for e in north.requester.handle(START, IntentFiled(intent)) if isinstance(e, SendVoteRequest)
+    ]
     other = _asked_otherwise(north, sent.ask)
     assert store.ask_once(intent.id, START, other).id == other.id
     core.file(intent, ())
@@ -308,7 +310,7 @@ def test_an_ask_for_a_round_that_the_store_knows_never_leaves(store: Store) -> N
 
 
 def asks(core: CoalitionCore) -> list[SignedRecord]:
-    return [item.ask for item in core.drain() if isinstance(item, OutgoingAsk)]
+    return [item.ask for item in core.drain() if isinstance(item, OutgoingVoteRequest)]
 
 
 def _asked_otherwise(north: Any, ask: SignedRecord) -> SignedRecord:

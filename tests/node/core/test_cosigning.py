@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from comity.attestation.logs.notes import Checkpoint, Note, cosign, parse_note, sign_note
+from comity.attestation.logs.notes import Checkpoint, SignedNote, cosign, parse_note, sign_note
 from comity.attestation.logs.origins import cosigner, origin_of
 from comity.attestation.logs.tree import node_hash
-from comity.attestation.logs.witness import AddCheckpoint, parse_request
+from comity.attestation.logs.witness import AddCheckpointRequest, parse_request
 from comity.node.clock import DAY_S, HOUR_S
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import (
@@ -20,12 +20,12 @@ from comity.node.core.cosigning import (
     cosigned_notes,
     proofs_of_two_histories,
 )
-from comity.node.core.identity import Identity
-from comity.node.core.own_log import Reply
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.own_log import WitnessReply
 from comity.node.core.witnessing import peer_reply
 from comity.node.store.queries import Store
-from comity.node.store.state_rows import KeptCheckpoint
-from comity.protocol.bodies.accountability import Misbehaviour
+from comity.node.store.state_rows import CheckpointRow
+from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.exchange.frames import CosignFrame, ProblemFrame, encode_frame
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
@@ -95,9 +95,9 @@ def test_a_witness_writes_no_proof_that_readers_refuse() -> None:
     witness, origin = still(world, B), log_of(world, A)
     assert show(witness, world, history("one", 4))
     note = sign_note(str(Checkpoint(origin, 5, node_hash(b"x", bytes(32)))), origin, world[A].node.signer)
-    frame = CosignFrame(AddCheckpoint(4, (bytes(32),), note.encoded()).encoded(), b"x")
+    frame = CosignFrame(AddCheckpointRequest(4, (bytes(32),), note.encoded()).encoded(), b"x")
     assert not answer_cosign(witness, frame, node_of(A)).line
-    assert witness.holdings.every(Misbehaviour) == []
+    assert witness.holdings.every(MisbehaviorProof) == []
 
 
 def test_a_key_that_was_revoked_gets_no_cosignature() -> None:
@@ -115,7 +115,7 @@ def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
     ]
     assert [(bool(each.line), len(each.held)) for each in answers] == [(True, 1), (False, 1)]
     assert (cosigned_notes(witness), answer_cosign(witness, CosignFrame(), node_of(C)).held) == ((), ())
-    assert witness.holdings.every(Misbehaviour) == []
+    assert witness.holdings.every(MisbehaviorProof) == []
 
 
 # The node whose log it is
@@ -123,7 +123,12 @@ def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
 
 def begun(world: World, store: Store, clock: ManualClock) -> CoalitionCore:
     core = CoalitionCore(
-        Identity(A, node_of(A), world[A].node), store, clock, ENGINES, (world.genesis,), callbacks=DENY_ALL
+        NodeIdentity(A, node_of(A), world[A].node),
+        store,
+        clock,
+        ENGINES,
+        (world.genesis,),
+        callbacks=DENY_ALL,
     )
     core.admit(world.common)
     core.log.begin(certificates(core, node_of(A)))
@@ -134,8 +139,8 @@ def take(core: CoalitionCore, witness: str, *, ahead_s: int = 0, before: bytes =
     """Give a node a cosignature on its newest checkpoint. The witness takes `before` for a part of the text."""
     request, _ = core.log.request_for(witness)
     text = (request.note + before).decode().removesuffix("\n") if before else parse_note(request.note).text
-    line = cosign(Note(text, ()), witness, key(witness), core.clock.now() + ahead_s)
-    reply = Reply([cosigner(witness, key(witness).public)], before + str(line).encode())
+    line = cosign(SignedNote(text, ()), witness, key(witness), core.clock.now() + ahead_s)
+    reply = WitnessReply([cosigner(witness, key(witness).public)], before + str(line).encode())
     core.log.take(witness, request, reply, certificates(core, node_of(A)))
 
 
@@ -194,7 +199,7 @@ def test_the_checkpoints_of_thirteen_members_take_under_forty_bytes_a_record(
         assert core.log.sign()
         for number in range(12):
             take(core, f"clinic-{number}.example/node/n1")
-    kept = core.store.every(KeptCheckpoint, core.log.origin)
+    kept = core.store.every(CheckpointRow, core.log.origin)
     assert [each.witnesses for each in kept] == [12] * len(kept)
     assert 0 < sum(len(each.note) for each in kept[1:-1]) < 40 * core.log.size
 

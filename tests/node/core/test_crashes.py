@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.contradictions import slot_of
 from crashing import Death, Story
 from world import ENGINES, FOUR, NORTH, SOUTH, World
@@ -38,7 +38,7 @@ def check(story: Story) -> None:
     stored = {record.id: record for store in story.stores.values() for record in store.of_kind("actuation")}
     heard = [r.record for i in tuple(story.auditor._execution) if (r := story.auditor.get(i)) is not None]
     everything = {**stored, **{record.id: record for record in heard if record.header.kind == "actuation"}}
-    witness = Holdings(ENGINES)
+    witness = RecordSet(ENGINES)
     witness.adopt(story.world.genesis)
     witness.admit([*story.world.common, *everything.values()])
     made = {

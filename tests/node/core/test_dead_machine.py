@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.state_machines.requester import IntentFiled, SendAsk
-from comity.attestation.state_machines.voter import AskArrived
-from comity.node.client.problems import Refused
+from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
+from comity.attestation.state_machines.voter import VoteRequestArrived
+from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
-from comity.node.core.service import Service
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.service import CoalitionService
 from comity.protocol.exchange.frames import DeclineFrame
 from comity.protocol.serialization.envelope import SignedRecord
 from core_callbacks import DENY_ALL
@@ -58,20 +58,22 @@ def test_a_node_whose_machine_dies_loses_nothing_and_contradicts_nothing(*, thor
     assert min(counts["vote"], counts["interrupted"]) > 0, counts
 
 
-def service_on(world: World, store: MortalStore) -> Service:
+def service_on(world: World, store: MortalStore) -> CoalitionService:
     """A node whose clock is behind: by that clock, it started before it was asked."""
-    identity = Identity(SOUTH, f"spiffe://{SOUTH}/node/n1", world[SOUTH].node)
+    identity = NodeIdentity(SOUTH, f"spiffe://{SOUTH}/node/n1", world[SOUTH].node)
     core = CoalitionCore(
         identity, store, Clock([START], START - 60), ENGINES, (world.genesis,), callbacks=DENY_ALL
     )
     core.admit(world.common)
-    return Service(core, Inline())
+    return CoalitionService(core, Inline())
 
 
 async def test_a_machine_whose_clock_is_behind_gives_no_second_vote() -> None:
     world, store = World(), MortalStore(lambda: None)
     effects = world[NORTH].requester.handle(START, IntentFiled(world[NORTH].intent("plain/a"), ()))
-    (asked,) = (AskArrived(each.ask, each.attached) for each in effects if isinstance(each, SendAsk))
+    (asked,) = (
+        VoteRequestArrived(each.ask, each.attached) for each in effects if isinstance(each, SendVoteRequest)
+    )
     old = service_on(world, store)
     assert isinstance(await old.call(old.core.judge, asked), SignedRecord)
     new = service_on(world, store.reborn("power"))
@@ -85,8 +87,8 @@ async def test_a_record_is_synced_even_if_its_request_ends_with_an_error() -> No
 
     def refuse() -> None:
         store.put([record], own=True)
-        raise Refused("slot_taken", "another run was first")
+        raise RequestRefusedError("slot_taken", "another run was first")
 
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefusedError):
         await service.call(refuse)
     assert store.reborn("power").holds([record.id])

@@ -13,16 +13,16 @@ from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.coalition.epoch_signing import certify
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.peer_requests import answer_peer
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.exchange.frames import (
-    Answer,
     FeedFrame,
     FetchFrame,
     PageFrame,
+    PeerRequest,
+    PeerResponse,
     ProblemFrame,
-    Request,
     decode_answer,
     encode_frame,
 )
@@ -63,7 +63,7 @@ class MovedClock(SystemClock):
         return super().seconds() + self.ahead
 
 
-def renew(home: Home) -> None:
+def renew(home: NodeDirectory) -> None:
     """Renew a certificate as `comity coalition sign` and `join` do with a home's own coalition file."""
     write_coalition(home.coalition, sign(read_coalition(home.coalition), home, int(time.time()) + YEARS_S))
 
@@ -83,12 +83,12 @@ async def test_they_meet_again_by_themselves(place: Path) -> None:
 def test_a_peer_whose_certificate_has_ended_gets_governance_records_only() -> None:
     world = World()
     north = world[NORTH]
-    identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", north.node)
+    identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", north.node)
     core = CoalitionCore(
         identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
     )
 
-    def answered(request: Request) -> Answer:
+    def answered(request: PeerRequest) -> PeerResponse:
         data = answer_peer(core, encode_frame(request), only_feed=True)
         assert isinstance(data, bytes)
         return decode_answer(data)

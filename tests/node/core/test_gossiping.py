@@ -11,10 +11,10 @@ import trio
 
 from comity.gossip.gossip import interval_s
 from comity.node.core import service as service_module
-from comity.node.core.gossip_task import PENDING_MAX, UnpublishedNews, lacking
-from comity.node.core.outgoing import News
+from comity.node.core.gossip_task import PENDING_MAX, AnnouncementQueue, lacking
+from comity.node.core.outgoing import Announcement
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
+from comity.protocol.exchange.notices import GossipNotice, PartitionHead, decode_notice, encode_notice
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
 from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, until
@@ -111,28 +111,30 @@ async def test_who_lacks_nothing_asks_nobody(autojump_clock, no_pull: None) -> N
         said = tells(world, nodes, NORTH)
         south = nodes[SOUTH]
         south.core.admit([nodes[NORTH].core.holdings.peek(said).record])
-        notice = encode_notice(Notice(south.core.coalition, (said,)))
+        notice = encode_notice(GossipNotice(south.core.coalition, (said,)))
         assert lacking(south.core, NORTH, notice).records == ()
-        other = encode_notice(Notice(south.core.coalition, (said, sha256(b"other"))))
+        other = encode_notice(GossipNotice(south.core.coalition, (said, sha256(b"other"))))
         assert lacking(south.core, NORTH, other).records == (sha256(b"other"),)
 
 
 async def test_a_notice_of_another_coalition_says_nothing(autojump_clock) -> None:
     async with four() as (_, nodes):
         core = nodes[SOUTH].core
-        head = SlotHead("clinic-north.example/patients", 0, sha256(b"it"))
-        assert lacking(core, NORTH, encode_notice(Notice(core.coalition, heads=(head,)))).heads
-        foreign = encode_notice(Notice(sha256(b"other"), (sha256(b"it"),), (head,)))
-        assert lacking(core, NORTH, foreign) == lacking(core, NORTH, encode_notice(Notice(core.coalition)))
-        stranger = encode_notice(Notice(core.coalition, (sha256(b"it"),), (head,)))
+        head = PartitionHead("clinic-north.example/patients", 0, sha256(b"it"))
+        assert lacking(core, NORTH, encode_notice(GossipNotice(core.coalition, heads=(head,)))).heads
+        foreign = encode_notice(GossipNotice(sha256(b"other"), (sha256(b"it"),), (head,)))
+        assert lacking(core, NORTH, foreign) == lacking(
+            core, NORTH, encode_notice(GossipNotice(core.coalition))
+        )
+        stranger = encode_notice(GossipNotice(core.coalition, (sha256(b"it"),), (head,)))
         assert lacking(core, "stranger.example", stranger).records == ()
 
 
 async def test_a_head_is_told_of_by_its_writer_only(autojump_clock) -> None:
     async with four() as (_, nodes):
         core = nodes[BOARD].core
-        head = SlotHead("clinic-north.example/patients", 7, sha256(b"it"))
-        notice = encode_notice(Notice(core.coalition, heads=(head,)))
+        head = PartitionHead("clinic-north.example/patients", 7, sha256(b"it"))
+        notice = encode_notice(GossipNotice(core.coalition, heads=(head,)))
         assert lacking(core, NORTH, notice).heads == (("clinic-north.example/patients", ""),)
         assert lacking(core, SOUTH, notice).heads == ()
 
@@ -152,33 +154,35 @@ async def test_garbage_is_no_notice_and_harms_nobody(autojump_clock, data: bytes
 async def test_names_that_nobody_has_cost_one_request(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         invented = tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX))
-        nodes[SOUTH].transport.gossip.publish(encode_notice(Notice(nodes[SOUTH].core.coalition, invented)))
+        nodes[SOUTH].transport.gossip.publish(
+            encode_notice(GossipNotice(nodes[SOUTH].core.coalition, invented))
+        )
         await news_reach_all(world, nodes, 20)
 
 
 def test_what_waits_is_told_in_the_order_in_which_it_came() -> None:
-    pending = UnpublishedNews(sha256(b"genesis"))
+    pending = AnnouncementQueue(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(3 * NOTICE_RECORDS_MAX // 2))
-    pending.add(News(ids, ()))
+    pending.add(Announcement(ids, ()))
     first, second = decode_notice(pending.take()), decode_notice(pending.take())
     assert first.records + second.records == ids
     assert not pending
 
 
 def test_of_a_slot_the_newest_head_is_told() -> None:
-    pending = UnpublishedNews(sha256(b"genesis"))
-    old, new = (SlotHead("north.example/a", number, sha256(bytes([number]))) for number in (1, 2))
-    pending.add(News((), (old,)))
-    pending.add(News((), (new,)))
+    pending = AnnouncementQueue(sha256(b"genesis"))
+    old, new = (PartitionHead("north.example/a", number, sha256(bytes([number]))) for number in (1, 2))
+    pending.add(Announcement((), (old,)))
+    pending.add(Announcement((), (new,)))
     assert decode_notice(pending.take()).heads == (new,)
 
 
 def test_a_notice_fits_its_bound_however_long_the_names() -> None:
-    pending = UnpublishedNews(sha256(b"genesis"))
+    pending = AnnouncementQueue(sha256(b"genesis"))
     name = "north.example/" + "a" * 120 + "/" + "b" * 120
-    heads = [SlotHead(name, 0, sha256(bytes([i])), f"{i:0255}") for i in range(4 * NOTICE_HEADS_MAX)]
-    pending.add(News(tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX)), tuple(heads)))
-    told: list[SlotHead] = []
+    heads = [PartitionHead(name, 0, sha256(bytes([i])), f"{i:0255}") for i in range(4 * NOTICE_HEADS_MAX)]
+    pending.add(Announcement(tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX)), tuple(heads)))
+    told: list[PartitionHead] = []
     while pending:
         data = pending.take()
         assert len(data) <= NOTICE_BYTES_MAX
@@ -187,9 +191,9 @@ def test_a_notice_fits_its_bound_however_long_the_names() -> None:
 
 
 def test_what_waits_is_bounded() -> None:
-    pending = UnpublishedNews(sha256(b"genesis"))
+    pending = AnnouncementQueue(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(PENDING_MAX + 5))
-    pending.add(News(ids, ()))
+    pending.add(Announcement(ids, ()))
     told: list[bytes] = []
     while pending:
         told += decode_notice(pending.take()).records
@@ -210,7 +214,7 @@ async def test_nobody_tells_faster_than_the_pace(autojump_clock, no_pull: None) 
         for index in range(5):
             with trio.move_on_after(0.001):
                 await trio.sleep_forever()
-            nodes[NORTH].core.outbox.append(News((sha256(bytes([index])),), ()))
+            nodes[NORTH].core.outbox.append(Announcement((sha256(bytes([index])),), ()))
             await nodes[NORTH].service.call(lambda: None)
         await until(lambda: len(times) >= 2)
         with trio.move_on_after(2):

@@ -22,9 +22,9 @@ import trio
 
 import mortal_node
 from api_calls import equip, step
-from comity.node.client import ActuationForm, NodeError, StartForm
-from comity.node.node_dir.node_directory import Home
-from comity.node.run import Ready, read_home_contents, run_node
+from comity.node.client import MaterializationRequest, NodeError, StartRequest
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import NodeReadyInfo, read_home_contents, run_node
 from comity.node.store.queries import Store
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
@@ -49,7 +49,7 @@ VOTES = ["before the commit of vote", "before the answer"]
 class Victim:
     """The member whose process dies, and the program that runs it."""
 
-    home: Home
+    home: NodeDirectory
     program: subprocess.Popen[bytes]
     pid: int = 0
 
@@ -68,7 +68,7 @@ class Victim:
         self.program.stdin.write(json.dumps({"home": str(self.home.path)}).encode() + b"\n")
         self.program.stdin.flush()
         self.pid = await self.heard("ready")
-        ready = Ready("", "", "", 0, (), self.home.socket)
+        ready = NodeReadyInfo("", "", "", 0, (), self.home.socket)
         return RunningHouse(self.home, ready, trio.Event(), trio.Event())
 
     def dies(self, boundary: str) -> None:
@@ -85,7 +85,7 @@ class Victim:
 
 @dataclass
 class Site:
-    homes: dict[str, Home]
+    homes: dict[str, NodeDirectory]
     victim: Victim
     nodes: dict[str, RunningHouse]
 
@@ -134,11 +134,11 @@ async def site(member: str, *others: str) -> AsyncGenerator[Site]:
         check({name: homes[name] for name in (member, *others)}, member)
 
 
-async def beside(nursery: trio.Nursery, home: Home) -> RunningHouse:
+async def beside(nursery: trio.Nursery, home: NodeDirectory) -> RunningHouse:
     """A node of this process."""
     stop, ended = trio.Event(), trio.Event()
 
-    async def run(*, task_status: trio.TaskStatus[Ready]) -> None:
+    async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:
         try:
             await run_node(
                 read_home_contents(home), ready=task_status.started, clock=EarlierClock(), stop=stop
@@ -156,9 +156,9 @@ async def made(house: RunningHouse, run: str) -> bool:
         if answer.outcome != "execute":
             return False
         (output,) = answer.outputs
-        started = await house.ask(lambda client: client.start(StartForm(answer.intent, output.asset)))
+        started = await house.ask(lambda client: client.start(StartRequest(answer.intent, output.asset)))
         content = sha256(f"{run} {started.start}".encode()).hex()
-        form = ActuationForm(answer.intent, started.start, output.asset, content, 1, "text/csv")
+        form = MaterializationRequest(answer.intent, started.start, output.asset, content, 1, "text/csv")
         await house.ask(lambda client: client.actuate(form))
     except NodeError as exc:
         # Recorded before the kill.
@@ -172,7 +172,7 @@ async def until_made(house: RunningHouse, run: str) -> None:
         await wait.let_run()
 
 
-def check(homes: dict[str, Home], victim: str) -> None:
+def check(homes: dict[str, NodeDirectory], victim: str) -> None:
     """No author says two things, and what reached others is in the victim's own store."""
     said: dict[tuple[Any, ...], bytes] = {}
     stores = {

@@ -11,11 +11,11 @@ import trio
 import trio.testing
 
 from comity.attestation.state_machines import requester
-from comity.attestation.state_machines.requester import NewsArrived, VoteArrived, VoterAbstained
+from comity.attestation.state_machines.requester import UpdatesArrived, VoteArrived, VoterAbstained
 from comity.attestation.state_machines.tracked_intent import TrackedIntent
-from comity.attestation.state_machines.voter import AskArrived, SendVote
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import StepAnswer, StepForm
+from comity.attestation.state_machines.voter import SendVote, VoteRequestArrived
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import StepRequest, StepResponse
 from comity.node.core.core import UNUSED_S, CoalitionCore
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding import intent_submission as steps
@@ -66,7 +66,7 @@ def calls(function: Callable[[], object]) -> int:
 
 
 def news(core: CoalitionCore) -> None:
-    core.request(NewsArrived())
+    core.request(UpdatesArrived())
     core.tick()
 
 
@@ -157,7 +157,7 @@ async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.Mock
         await decide(north, world, KEPT + 1, first=KEPT + 1)
         await make(north, old, b"x")
         await decide(north, world, KEPT + 1, first=2 * KEPT + 2)
-        with pytest.raises(Refused, match="already used to write this output"):
+        with pytest.raises(RequestRefusedError, match="already used to write this output"):
             await make(north, old, b"x")
         autojump_clock.jump(LEASE_S)
         await decide(north, world, KEPT + 1, first=3 * KEPT + 3)
@@ -187,25 +187,25 @@ async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since
         assert [each.intent.id.hex() for each in back.requester.under_way()] == [waiting.intent]
 
 
-async def file(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
+async def file(node: RunningNode, world: World, form: StepRequest) -> StepResponse:
     """Ask, and wait for no vote."""
     return await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, node.name)))
 
 
-def asked(core: CoalitionCore, answer: StepAnswer) -> TrackedIntent:
+def asked(core: CoalitionCore, answer: StepResponse) -> TrackedIntent:
     tracked = core.requester.tracked(bytes.fromhex(answer.intent))
     assert tracked is not None
     return tracked
 
 
-def standing(core: CoalitionCore, answer: StepAnswer) -> str:
+def standing(core: CoalitionCore, answer: StepResponse) -> str:
     return asked(core, answer).standing
 
 
-def no_of(member: Organization, core: CoalitionCore, answer: StepAnswer) -> VoteArrived:
+def no_of(member: Organization, core: CoalitionCore, answer: StepResponse) -> VoteArrived:
     """A vote against what everybody else permits."""
     tracked = asked(core, answer)
     ask = tracked.last_ask()
-    said = member.voter.handle(core.clock.now(), AskArrived(ask.record, tracked.attached))
+    said = member.voter.handle(core.clock.now(), VoteRequestArrived(ask.record, tracked.attached))
     (vote,) = (effect.vote for effect in said if isinstance(effect, SendVote))
     return VoteArrived(ask.id, naysayer(Simulation(World(), seed=1), member, vote)[0])

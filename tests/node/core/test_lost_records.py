@@ -14,16 +14,16 @@ from comity.node.core.feed_cursors import feed_request
 from comity.node.core.lost_records import (
     MARGIN_S,
     WINDOW_S,
-    Lost,
+    HistoryCursor,
     lost_records,
     lost_since,
     lost_to_ask_for,
     note_regained,
 )
 from comity.node.core.peer_requests import answer_peer
-from comity.node.core.service import PULL_EVERY_S, Service
+from comity.node.core.service import PULL_EVERY_S, CoalitionService
 from comity.node.derived_state.intent_status import standing_of
-from comity.node.store.state_rows import Loss
+from comity.node.store.state_rows import RecordLossRow
 from comity.node.views.node_state import status
 from comity.protocol.exchange.frames import (
     FeedFrame,
@@ -154,8 +154,8 @@ async def test_pulls_do_not_wait_until_all_lost_records_are_back(
 ) -> None:
     south, peer = still(World(), SOUTH), SlowPeer()
     south.node_versions[PEER] = "1"
-    south.store.save(Loss(south.coalition, south.store.incarnation, 0))
-    service = Service(south, Inline())
+    south.store.save(RecordLossRow(south.coalition, south.store.incarnation, 0))
+    service = CoalitionService(south, Inline())
     service._transport = peer
     with trio.move_on_after(5 * PULL_EVERY_S):
         await service._follow(PEER, trio.Event())
@@ -170,7 +170,7 @@ def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
     own = [world[NORTH].intent(f"plain/{number}", at=at) for number, at in enumerate(times)]
     old = world[NORTH].intent("plain/old", at=START - 300_001)
     south.admit([*own, old, world[INSTITUTE].intent("plain/of-others")])
-    north.store.save(Loss(north.coalition, north.store.incarnation, START - 300_000))
+    north.store.save(RecordLossRow(north.coalition, north.store.incarnation, START - 300_000))
     assert sorted(regained(north, south)) == sorted(record.encoded() for record in own)
     assert regained(north, south) == []
 
@@ -180,15 +180,15 @@ def test_one_answer_covers_a_day() -> None:
     world = World()
     south, record = still(world, SOUTH), world[NORTH].intent("plain/a", at=START)
     south.admit([record])
-    assert lost_records(south, PEER, Lost(at=START + WINDOW_S)) == [record]
-    assert lost_records(south, PEER, Lost(at=START + WINDOW_S + 1)) == []
+    assert lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S)) == [record]
+    assert lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S + 1)) == []
 
 
 def test_a_peer_that_repeats_itself_is_asked_about_earlier_times() -> None:
     world = World()
     north = still(world, NORTH)
     north.node_versions["peer"] = "1"
-    since = Loss(north.coalition, north.store.incarnation, START - 3 * WINDOW_S)
+    since = RecordLossRow(north.coalition, north.store.incarnation, START - 3 * WINDOW_S)
     north.store.save(since)
     same = [world[NORTH].intent("plain/a").encoded()]
     times = list[int]()
@@ -205,13 +205,13 @@ def test_earlier_releases_are_asked_for_pages_alone() -> None:
     assert isinstance(decode_answer(answer_peer(south, encode_frame(FeedFrame()), PEER)), PageFrame)
     assert lost_to_ask_for(south, PEER) is None
     answer_peer(south, feed_request(north, "south"), PEER)
-    answer_peer(south, encode_frame(FeedFrame(lost=Lost(at=1))), PEER)
+    answer_peer(south, encode_frame(FeedFrame(lost=HistoryCursor(at=1))), PEER)
     assert lost_to_ask_for(south, PEER) is not None
     (shown,) = (each for each in status(south, frozenset(), (), {})["members"] if each["member"] == NORTH)
     assert shown["versions"] == [__version__]
 
 
 def test_a_peer_whose_certificate_has_ended_gets_no_lost_records() -> None:
-    request = encode_frame(FeedFrame(lost=Lost(at=1)))
+    request = encode_frame(FeedFrame(lost=HistoryCursor(at=1)))
     answer = decode_answer(answer_peer(still(World(), SOUTH), request, PEER, only_feed=True))
     assert answer == ProblemFrame(code="certificate_ended")

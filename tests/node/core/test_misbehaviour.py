@@ -13,8 +13,8 @@ import trio
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.accuser import PROOFS_OF_RULE_MAX
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import ActuationForm, StartForm, StepAnswer
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import MaterializationRequest, StartRequest, StepResponse
 from comity.node.core.batches import in_frames
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peer_requests import answer_peer
@@ -23,12 +23,12 @@ from comity.node.derived_state.permit_use import is_spoken_against
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import materializations, starts
 from comity.node.views import node_state as views
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.exchange.frames import (
-    AskFrame,
     DeclineFrame,
     OfferFrame,
     VoteFrame,
+    VoteRequestFrame,
     decode_answer,
     encode_frame,
 )
@@ -48,7 +48,7 @@ def autojump(autojump_clock: trio.testing.MockClock, gossip: object) -> trio.tes
     return autojump_clock
 
 
-def second_vote(core: CoalitionCore, world: World, answer: StepAnswer, liar: str) -> SignedRecord:
+def second_vote(core: CoalitionCore, world: World, answer: StepResponse, liar: str) -> SignedRecord:
     """Another vote of a member, on an ask that it has voted on."""
     tracked = core.requester.tracked(bytes.fromhex(answer.intent))
     assert tracked is not None
@@ -61,7 +61,7 @@ def proofs(node: RunningNode) -> list[Any]:
     return node.core.holdings.state.of_kind("misbehaviour")
 
 
-def permitted_by(node: RunningNode, answer: StepAnswer) -> set[str]:
+def permitted_by(node: RunningNode, answer: StepResponse) -> set[str]:
     tracked = node.core.requester.tracked(bytes.fromhex(answer.intent))
     assert tracked is not None
     assert tracked.permit is not None
@@ -69,9 +69,9 @@ def permitted_by(node: RunningNode, answer: StepAnswer) -> set[str]:
     return {vote.member for vote in found if vote is not None}
 
 
-def start(node: RunningNode, answer: StepAnswer) -> Any:
+def start(node: RunningNode, answer: StepResponse) -> Any:
     output = answer.outputs[0]
-    return starts.start(node.core, StartForm(answer.intent, output.asset, output.partition))
+    return starts.start(node.core, StartRequest(answer.intent, output.asset, output.partition))
 
 
 async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -> None:
@@ -86,7 +86,7 @@ async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -
         await until(lambda: all(len(proofs(node)) == 1 for node in nodes.values()))
         (proof,) = proofs(nodes[BOARD])
         assert proof.member == NORTH
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(RequestRefusedError) as caught:
             await north.service.call(lambda: start(north, answer))
         assert caught.value.code == "voted_twice"
         assert liar in caught.value.message
@@ -254,7 +254,7 @@ async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
         answer = await submit(north, world, step("plain/a"))
         output = answer.outputs[0]
         started = await north.service.call(lambda: start(north, answer))
-        form = ActuationForm(
+        form = MaterializationRequest(
             intent=answer.intent,
             start=started.start,
             asset=output.asset,
@@ -284,12 +284,12 @@ def test_a_store_that_has_another_vote_has_the_last_word_every_time() -> None:
     store = MemoryStore(bytes(16))
     attached = tuple(record.encoded() for record in tracked.attached)
     first = still(world, SOUTH, store)
-    frame = encode_frame(AskFrame(ask=tracked.ask.record.encoded(), records=attached))
+    frame = encode_frame(VoteRequestFrame(ask=tracked.ask.record.encoded(), records=attached))
     assert isinstance(decode_answer(bytes(answer_peer(first, frame))), VoteFrame)
     body = msgspec.structs.replace(tracked.ask.body, salt=NO_SALT, relied=tracked.ask.body.relied[:-1])
     other = world[NORTH].node.write("ask", body, START, subject=(tracked.intent.id,))
     second = still(world, SOUTH, store)
-    again = encode_frame(AskFrame(ask=other.encoded(), records=attached))
+    again = encode_frame(VoteRequestFrame(ask=other.encoded(), records=attached))
     for _ in range(3):
         answer = decode_answer(bytes(answer_peer(second, again)))
         assert isinstance(answer, DeclineFrame)
@@ -304,7 +304,9 @@ def test_who_says_again_what_voters_knew_takes_no_permit_away() -> None:
     own = institute.actuate(permit_of(world, institute.intent("plain/own")))
     world.tell(institute.observe(own.id, "failed"))
     classes = tuple(
-        ItemClass(asset=f"{INSTITUTE}/plain/{name}", items=(Item(generation=1),), inputs=inputs)
+        PartitionGroup(
+            asset=f"{INSTITUTE}/plain/{name}", items=(OutputPartition(generation=1),), inputs=inputs
+        )
         for name, inputs in (("x", (own.id,)), ("y", ()))
     )
     tracked = world.decide(institute.intent(groups=classes))
@@ -347,14 +349,14 @@ async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> N
         credential = world[NORTH].credentials["automation/main"][1].id
         await south.service.call(lambda: south.core.publish([world[NORTH].revoke(credential)]))
         await until(lambda: spoken_against(north, answer))
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(RequestRefusedError) as caught:
             await north.service.call(lambda: start(north, answer))
         assert caught.value.code == "adverse_held"
         again = await submit(north, world, step("plain/a"))
         await until(lambda: decisions.answer(north.core, bytes.fromhex(again.intent)).outcome == "refuse")
 
 
-def spoken_against(node: RunningNode, answer: StepAnswer) -> bool:
+def spoken_against(node: RunningNode, answer: StepResponse) -> bool:
     tracked = node.core.requester.tracked(bytes.fromhex(answer.intent))
     assert tracked is not None
     assert tracked.permit is not None
@@ -370,6 +372,6 @@ async def test_a_slot_is_not_made_twice_by_who_has_made_it(autojump: object) -> 
         made = world[NORTH].actuate(permit_of(world, world[NORTH].intent("plain/a", run="elsewhere")))
         await north.service.call(lambda: north.core.admit([made]))
         assert north.store.heads(f"{NORTH}/plain/a") == []
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(RequestRefusedError) as caught:
             await north.service.call(lambda: start(north, answer))
         assert caught.value.code == "slot_taken"

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from api_calls import equip
 from comity.attestation.logs.notes import parse_note, parse_verifier
-from comity.gossip.no_peers import NoPeers
+from comity.gossip.no_peers import NullTransport
 from comity.node.client.audit_client import AuditClient
 from comity.node.node_dir.config import read_config
 from comity.node.store.queries import Store
@@ -46,7 +46,7 @@ def home_with(place, witness, url="", kind=4, more=""):
 async def running(home):
     """A node as it runs without libp2p."""
     async with street() as here:
-        house = await here.start(home, make_transport=lambda _house, _handler: NoPeers())
+        house = await here.start(home, make_transport=lambda _house, _handler: NullTransport())
         yield house
         await house.end()
 

@@ -8,12 +8,12 @@ import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines import requester
-from comity.node.client.step_schemas import OutputForm
+from comity.node.client.step_schemas import OutputSpec
 from comity.node.intents.deciding import decisions
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views import intents_and_decisions
 from comity.node.views.waiting_list import waiting
-from comity.protocol.bodies.execution import Ask, Observation, Permit, ScopeEpoch
+from comity.protocol.bodies.execution import Observation, Permit, ScopeEpoch, VoteRequest
 from nodes import RunningNode, running, until
 from stepping import defaults, step
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
@@ -36,7 +36,7 @@ async def nodes(world):
 async def submit(
     node: RunningNode, world: World, output: str = "plain/a", *more: str, together: bool = False
 ) -> bytes:
-    form = step(output, outputs=[OutputForm(name) for name in (output, *more)], together=together)
+    form = step(output, outputs=[OutputSpec(name) for name in (output, *more)], together=together)
     answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, NORTH)))
     return bytes.fromhex(answer.intent)
 
@@ -167,7 +167,7 @@ async def test_what_others_say_of_an_intent_says_not_where_it_stood(
     assert tracked is not None
     assert tracked.ask is not None
     liar, far = world[INSTITUTE].node, north.core.clock.now() + 10_000_000
-    ask = Ask(NO_SALT, intent, far, (ScopeEpoch(world.genesis.id, world.genesis.id),), ())
+    ask = VoteRequest(NO_SALT, intent, far, (ScopeEpoch(world.genesis.id, world.genesis.id),), ())
     said = liar.write("ask", ask, far, subject=(intent,))
     records = [said]
     if tracked.permit is not None:

@@ -9,7 +9,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.gossip.transport import PEERS_MAX, check_peers
 from comity.node.core.core import CoalitionCore
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.peers import ended_peers, former_peers, peers_from
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
@@ -30,7 +30,7 @@ def transport_key(member: str) -> bytes:
 
 
 def north_knows(world: World, *records: SignedRecord) -> CoalitionCore:
-    identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
+    identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
     core = CoalitionCore(
         identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
     )

@@ -13,13 +13,13 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.batches import PORTION_RECORDS_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.core.feed_cursors import close_page, read_up_to
-from comity.node.core.identity import Identity
+from comity.node.core.identity import NodeIdentity
 from comity.node.core.peer_requests import answer_peer
-from comity.node.core.service import Service
-from comity.node.store.rows import Cursor
+from comity.node.core.service import CoalitionService
+from comity.node.store.rows import FeedCursor
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import AskFrame, FeedFrame, OfferFrame, PageFrame, encode_frame
+from comity.protocol.exchange.frames import FeedFrame, OfferFrame, PageFrame, VoteRequestFrame, encode_frame
 from comity.protocol.serialization.envelope import SignedRecord
 from manual_clock import ManualClock
 from memory_store import MemoryStore
@@ -58,7 +58,7 @@ class Counted(CoalitionCore):
     def __init__(self, world: World) -> None:
         self.store: CountingStore
         self.calls: list[int] = []
-        identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
+        identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
         super().__init__(identity, CountingStore(), ManualClock(START), ENGINES, (world.genesis,))
         self.admit(world.common)
         self.calls.clear()
@@ -96,23 +96,23 @@ async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.t
     world = World()
     brought = encoded(policies(world, 40))
     page = encode_frame(PageFrame(incarnation=b"i" * 16, position=40, records=brought))
-    ask = encode_frame(AskFrame(ask=brought[0], records=brought))
+    ask = encode_frame(VoteRequestFrame(ask=brought[0], records=brought))
 
-    async def pages(service: Service) -> None:
+    async def pages(service: CoalitionService) -> None:
         opened = await service.call(lambda: service.core.open_page(page))
         await service.admit(LIAR, opened.records)
         assert read_up_to(service.core, LIAR) is None
         await service.call(lambda: close_page(service.core, LIAR, opened))
 
-    async def offers(service: Service) -> None:
+    async def offers(service: CoalitionService) -> None:
         await service.handle_request(LIAR, encode_frame(OfferFrame(records=brought)))
 
-    async def asks(service: Service) -> None:
+    async def asks(service: CoalitionService) -> None:
         await service.handle_request(LIAR, ask)
 
     for flood in (pages, offers, asks):
         core = Counted(world)
-        service = Service(core, OneAtATime())
+        service = CoalitionService(core, OneAtATime())
         waited = 0.0
         async with trio.open_nursery() as nursery:
             nursery.start_soon(flood, service)
@@ -129,7 +129,7 @@ async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.t
 async def test_a_flood_of_reports_is_flushed_by_the_portion(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     core = Counted(world)
-    service = Service(core, OneAtATime())
+    service = CoalitionService(core, OneAtATime())
     count = 4 * PORTION_RECORDS_MAX
     await service.admit(LIAR, encoded(reports(world, count)))
     assert core.calls == [PORTION_RECORDS_MAX] * 4
@@ -145,7 +145,7 @@ async def test_the_revocations_of_a_page_are_acknowledged_together(
     south = world[SOUTH]
     issued = [south.credential(f"operator/{n}") for n in range(PORTION_RECORDS_MAX)]
     revoked = [south.revoke(each.id) for each in issued]
-    await Service(core, OneAtATime()).admit(HONEST, encoded((*issued, *revoked)))
+    await CoalitionService(core, OneAtATime()).admit(HONEST, encoded((*issued, *revoked)))
     (said,) = core.holdings.state.of_kind("acknowledgement")
     assert set(said.header.subject) == {each.id for each in revoked}
 
@@ -154,7 +154,7 @@ async def test_a_page_that_breaks_off_is_asked_for_again(autojump_clock: trio.te
     """What came before is kept, the position is not, and whoever waits for what came hears of it."""
     world = World()
     core = Counted(world)
-    service = Service(core, OneAtATime())
+    service = CoalitionService(core, OneAtATime())
     told: list[int] = []
     real = core.request
 
@@ -172,7 +172,7 @@ async def test_a_page_that_breaks_off_is_asked_for_again(autojump_clock: trio.te
     await service.admit(LIAR, page.records)
     assert told == [2, 3], "the records that are held are not admitted again"
     assert not close_page(core, LIAR, page)
-    assert read_up_to(core, LIAR) == Cursor(b"i" * 16, 9)
+    assert read_up_to(core, LIAR) == FeedCursor(b"i" * 16, 9)
 
 
 def test_an_ask_with_records_that_are_known_is_answered_at_once() -> None:
@@ -180,6 +180,6 @@ def test_an_ask_with_records_that_are_known_is_answered_at_once() -> None:
     core = Counted(world)
     intent = world[NORTH].intent("plain/a")
     tracked = world.decide(intent)
-    frame = AskFrame(ask=tracked.ask.record.encoded(), records=encoded(tracked.attached))
+    frame = VoteRequestFrame(ask=tracked.ask.record.encoded(), records=encoded(tracked.attached))
     assert isinstance(answer_peer(core, encode_frame(frame), HONEST), bytes)
     assert core.calls == []

@@ -11,7 +11,7 @@ import pytest
 
 from comity.node.client import (
     NodeClient,
-    StepAnswer,
+    StepResponse,
 )
 from comity.node.node_dir.keystore import companion
 from command_line import comity
@@ -121,7 +121,7 @@ def a_stranger_verifies(institute: Organization, roots: Path, inputs: tuple[str,
     assert {each["asset"] for each in lineage["actuations"]} == {*inputs, f"{INSTITUTE}/pooled"}
 
 
-def until_named(institute: Organization, name: str) -> StepAnswer:
+def until_named(institute: Organization, name: str) -> StepResponse:
     """Wait until the votes of those who are up are in and only the live owner's is missing."""
     deadline = time.monotonic() + 30
     answer = institute.step("plain/b", name, wait_s=8.0)

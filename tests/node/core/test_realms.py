@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from comity.node.client.step_schemas import InputForm, ReadForm, StepForm
+from comity.node.client.step_schemas import InputSpec, ReadRequest, StepRequest
 from comity.node.core.heads import standing_heads
 from comity.node.derived_state import automation_credentials, published_assets, record_lookup
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.execution import reads
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head
@@ -61,7 +61,7 @@ async def test_production_goes_on_beside_a_preview(autojump_clock) -> None:
         assert (newest(north, A), newest(north, A, PREVIEW)) == (first, tried)
         assert newest(north, A, "preview/pr-13") == first
         content = b"plain/a 1"
-        assert reads.read(north.core, ReadForm("", A, sha256(content).hex(), len(content))).admitted
+        assert reads.read(north.core, ReadRequest("", A, sha256(content).hex(), len(content))).admitted
         assert record_lookup.target_of(north.core, "plain/a") == first
         second = await make(north, world, "plain/a", run="2")
         again = await make(north, world, "plain/a", run="pr2", who=PREVIEWS)
@@ -103,14 +103,14 @@ async def test_a_check_in_a_preview_is_told_to_look_there(autojump_clock) -> Non
 
         def told(who: str) -> Any:
             credential = world[NORTH].credentials[who][1].id.hex()
-            inputs = [InputForm("plain/a")]
-            form = StepForm("dagster", "1", "check", "job", "00" * 32, [], inputs, credential=credential)
-            return decisions.submit(north.core, form, Defaults("care", None))
+            inputs = [InputSpec("plain/a")]
+            form = StepRequest("dagster", "1", "check", "job", "00" * 32, [], inputs, credential=credential)
+            return decisions.submit(north.core, form, StepDefaults("care", None))
 
         assert told("automation/main").apart == ""
         realm = told(PREVIEWS).apart
         assert realm == PREVIEW
-        form = ReadForm("", A, sha256(content).hex(), len(content), to_check=True, realm=realm)
+        form = ReadRequest("", A, sha256(content).hex(), len(content), to_check=True, realm=realm)
         assert reads.read(north.core, form).actuation == tried.hex()
 
 

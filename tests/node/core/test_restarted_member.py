@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from comity.attestation.state_machines.requester import HURRIES_MAX
-from comity.node.client.step_schemas import ActuationForm, StartForm, StepForm
+from comity.node.client.step_schemas import MaterializationRequest, StartRequest, StepRequest
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import materializations, starts
 from comity.protocol.limits import ASK_BACKOFF_S_MIN, START_MARGIN_S
@@ -31,7 +31,7 @@ async def nodes(world):
         yield nodes
 
 
-async def submit(node: RunningNode, world: World, wanted: StepForm) -> bytes:
+async def submit(node: RunningNode, world: World, wanted: StepRequest) -> bytes:
     answer = await node.service.call(lambda: decisions.submit(node.core, wanted, defaults(world, node.name)))
     return bytes.fromhex(answer.intent)
 
@@ -89,8 +89,10 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock,
     north, south = nodes[NORTH], nodes[SOUTH]
     intent = await submit(north, world, step("plain/a"))
     await until(lambda: standing(north, intent) == "permitted")
-    started = await north.service.call(lambda: starts.start(north.core, StartForm(intent.hex(), "plain/a")))
-    made = ActuationForm(intent.hex(), started.start, "plain/a", sha256(b"a").hex(), 1, "text/plain")
+    started = await north.service.call(
+        lambda: starts.start(north.core, StartRequest(intent.hex(), "plain/a"))
+    )
+    made = MaterializationRequest(intent.hex(), started.start, "plain/a", sha256(b"a").hex(), 1, "text/plain")
     await north.service.call(lambda: materializations.actuate(north.core, made))
     if kept:
         # North's next step rests on it, so South sees it with the ask.

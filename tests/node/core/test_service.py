@@ -9,14 +9,20 @@ import pytest
 import trio
 
 from comity.attestation.state_machines.supporting_records import certificate_records
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import OutputForm, ReadAnswer, ReadForm, StartForm, StepAnswer
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import OutputSpec, ReadRequest, ReadResponse, StartRequest, StepResponse
 from comity.node.core.service import PULL_EVERY_S
 from comity.node.derived_state import published_assets
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
 from comity.node.intents.execution import reads, sidecars, starts
-from comity.protocol.exchange.frames import AskFrame, OfferFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import (
+    OfferFrame,
+    ProblemFrame,
+    VoteRequestFrame,
+    decode_answer,
+    encode_frame,
+)
 from comity.protocol.serialization.identifiers import sha256
 from nodes import running, until
 from stepping import make, step, submit
@@ -55,16 +61,16 @@ async def test_a_step_is_decided_by_all(autojump_clock, world, nodes):
 @pytest.mark.slow
 async def test_ungoverned_steps_leave_no_trace(autojump_clock, world, nodes):
     answer = await submit(nodes[NORTH], world, step("scratch"))
-    assert answer == StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
+    assert answer == StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
     assert nodes[NORTH].core.requester.tracked_intents() == ()
 
 
 async def test_a_partition_that_no_record_can_name_is_said_in_words(autojump_clock, world, nodes):
     """A dynamic partition is any text that somebody has typed."""
     for partition in ("a\nb", "x" * 256):
-        form = replace(step("plain/a"), outputs=[OutputForm("plain/a", partition=partition)])
+        form = replace(step("plain/a"), outputs=[OutputSpec("plain/a", partition=partition)])
         with pytest.raises(
-            Refused, match=r"^Invalid partition '.*' for .*/plain/a\. .* at most 255 characters"
+            RequestRefusedError, match=r"^Invalid partition '.*' for .*/plain/a\. .* at most 255 characters"
         ):
             await submit(nodes[NORTH], world, form)
 
@@ -79,7 +85,7 @@ async def test_restriction_reaches_the_bridge_in_its_words(autojump_clock, world
     assert set(output.columns) == set(NEEDED)
     assert not output.all_columns
     assert [o.code for o in output.obligations] == ["min_group_rows"]
-    with pytest.raises(Refused, match="The permit does not allow the column"):
+    with pytest.raises(RequestRefusedError, match="The permit does not allow the column"):
         await make(north, answer, b"released", COLUMNS)
 
 
@@ -90,10 +96,10 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
     assert answer.outcome == "execute"
     asset = f"{NORTH}/plain/a"
 
-    def read(content: bytes, side: str = sidecar) -> ReadAnswer:
+    def read(content: bytes, side: str = sidecar) -> ReadResponse:
         return reads.read(
             institute.core,
-            ReadForm(answer.intent, asset, sha256(content).hex(), len(content), sidecar=side),
+            ReadRequest(answer.intent, asset, sha256(content).hex(), len(content), sidecar=side),
         )
 
     assert (await institute.service.call(lambda: read(b"the bytes"))).admitted
@@ -101,7 +107,7 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
     assert not changed.admitted
     assert [cause.code for cause in changed.causes] == ["content_changed"]
     digest = sha256(b"the bytes").hex()
-    swapped = ReadForm("", f"{NORTH}/plain/by-day", digest, 9, partition="2", sidecar=sidecar)
+    swapped = ReadRequest("", f"{NORTH}/plain/by-day", digest, 9, partition="2", sidecar=sidecar)
     other = await institute.service.call(lambda: reads.read(institute.core, swapped))
     assert [cause.code for cause in other.causes] == ["lineage_of_another"]
     assert other.causes[0].message == (
@@ -198,7 +204,7 @@ async def test_revocation_stops_an_unstarted_permit(autojump_clock, world, nodes
     answer = await submit(north, world, step("plain/a"))
     credential = world[NORTH].credentials["automation/main"][1]
     await north.service.call(lambda: north.core.publish([world[NORTH].revoke(credential.id)]))
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(RequestRefusedError) as caught:
         await make(north, answer, b"x")
     assert caught.value.code == "adverse_held"
     await until(lambda: all(n.core.holdings.adverse_about([credential.id]) for n in nodes.values()))
@@ -209,12 +215,12 @@ async def test_revocation_stops_an_unstarted_permit(autojump_clock, world, nodes
 async def test_a_permit_is_used_once_and_in_time(autojump_clock, world, north):
     answer = await submit(north, world, step("plain/a"))
     await make(north, answer, b"x")
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(RequestRefusedError) as caught:
         await make(north, answer, b"y")
     assert caught.value.code == "permit_used"
     late = await submit(north, world, step("plain/b"))
     autojump_clock.jump(late.expires - north.core.clock.now())
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(RequestRefusedError) as caught:
         await make(north, late, b"z")
     assert caught.value.code == "permit_expired"
     again = await submit(north, world, step("plain/b"))
@@ -227,11 +233,11 @@ async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(autoj
     one, two, begun = [await submit(north, world, step(f"plain/{name}")) for name in ("a", "b", "c")]
     other = await submit(north, world, step("plain/d", run="run-2"))
     await north.service.call(
-        lambda: starts.start(north.core, StartForm(begun.intent, begun.outputs[0].asset, run="run-1"))
+        lambda: starts.start(north.core, StartRequest(begun.intent, begun.outputs[0].asset, run="run-1"))
     )
     autojump_clock.jump(one.expires - north.core.clock.now())
 
-    def expires(answer: StepAnswer) -> int:
+    def expires(answer: StepResponse) -> int:
         return decisions.answer(north.core, bytes.fromhex(answer.intent)).expires
 
     await submit(north, world, step("plain/a"))
@@ -264,7 +270,7 @@ async def test_hostile_bytes_at_the_peers_door(autojump_clock, north):
         b"",
         b"\xc1" * 100,
         b"\x91" * 5000,
-        encode_frame(AskFrame(ask=b"no record")),
+        encode_frame(VoteRequestFrame(ask=b"no record")),
         encode_frame(OfferFrame(records=(b"no record",))),
     ):
         answer = decode_answer(await north.service.handle_request("a stranger", payload))

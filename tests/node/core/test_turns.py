@@ -14,8 +14,8 @@ import trio.testing
 
 from comity.node.core import service as service_module
 from comity.node.core import worker_thread as worker_module
-from comity.node.core.service import Service
-from comity.node.core.worker_thread import Worker
+from comity.node.core.service import CoalitionService
+from comity.node.core.worker_thread import WorkerThread
 from memory_store import MemoryStore
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ async def test_a_flood_of_one_peer_lets_the_others_through(
 ) -> None:
     monkeypatch.setattr(service_module, "answer_peer", echoed)
     core: Any = Idle()
-    service = Service(core, OneAtATime())
+    service = CoalitionService(core, OneAtATime())
     answered: dict[str, list[float]] = {"liar": [], "honest": []}
 
     async def ask(peer: str) -> None:
@@ -72,7 +72,7 @@ async def test_a_flood_of_one_peer_lets_the_others_through(
 
 async def test_more_calls_than_may_wait_wait_at_the_door(monkeypatch: Any) -> None:
     monkeypatch.setattr(worker_module, "WAITING_MAX", 3)
-    worker = Worker("test")
+    worker = WorkerThread("test")
     try:
         most = 0
         done: list[int] = []
@@ -96,7 +96,7 @@ async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_
 ) -> None:
     monkeypatch.setattr(worker_module, "WAITING_MAX", 8)
     monkeypatch.setattr(worker_module, "LONG_S", math.inf)
-    worker, go, done = Worker("test"), threading.Event(), []
+    worker, go, done = WorkerThread("test"), threading.Event(), []
 
     def answered(core: object, payload: bytes, peer: str, **only: bool) -> bytes:
         del core, peer, only
@@ -106,7 +106,7 @@ async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_
 
     monkeypatch.setattr(service_module, "answer_peer", answered)
     core: Any = Idle()
-    busy, quiet = Service(core, worker), Service(core, worker)
+    busy, quiet = CoalitionService(core, worker), CoalitionService(core, worker)
     try:
         async with trio.open_nursery() as nursery:
             for number in range(12):
@@ -127,7 +127,7 @@ async def test_a_long_call_leaves_as_much_time_to_the_short_calls_of_another_lan
     long, short = 1.0, 1 / 32
     monkeypatch.setattr(worker_module, "time", SimpleNamespace(perf_counter=lambda: sum(done)))
     monkeypatch.setattr(worker_module, "FOLLOW_S", 5.0)
-    worker = Worker("test")
+    worker = WorkerThread("test")
 
     async def calls(lane: str, seconds: float, count: int) -> None:
         worker_module.LANE.set(lane)

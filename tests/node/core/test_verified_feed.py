@@ -8,11 +8,11 @@ import pytest
 
 from comity.attestation.authority import verification
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.state_machines.voter import AskArrived
+from comity.attestation.state_machines.voter import VoteRequestArrived
 from comity.node.core import verified_feed
-from comity.protocol.bodies.execution import Ask, ScopeEpoch
+from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.bodies.governance import PublicKey
-from comity.protocol.bodies.outcome import Mode
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -88,21 +88,21 @@ def test_a_few_new_records_do_not_move_the_mark(starts: Starts, monkeypatch: pyt
     assert [starts.start(), starts.start()] == [3, 0]
 
 
-def vote_for_south(starts: Starts) -> Mode:
+def vote_for_south(starts: Starts) -> OutcomeKind:
     """This node's vote on work of South, which is under South's credential for automation."""
     world, south = starts.world, starts.world[SOUTH]
     intent, credential = south.intent("plain/a"), south.credentials["automation/main"][1]
     epochs = (ScopeEpoch(scope=world.genesis.id, epoch=world.genesis.id),)
-    body = Ask(salt=NO_SALT, t=START, intent=intent.id, epochs=epochs, relied=(credential.id,))
-    said = starts.core.judge(AskArrived(south.node.write("ask", body, START), (intent,)))
+    body = VoteRequest(salt=NO_SALT, t=START, intent=intent.id, epochs=epochs, relied=(credential.id,))
+    said = starts.core.judge(VoteRequestArrived(south.node.write("ask", body, START), (intent,)))
     assert isinstance(said, SignedRecord), said
     (judged,) = decode_body(said).judgements
     return judged.outcome.mode
 
 
-@pytest.mark.parametrize(("revoked", "mode"), [(False, Mode.EXECUTE), (True, Mode.REFUSE)])
+@pytest.mark.parametrize(("revoked", "mode"), [(False, OutcomeKind.EXECUTE), (True, OutcomeKind.REFUSE)])
 def test_a_revocation_that_no_start_reads_counts_from_the_first_vote_on(
-    starts: Starts, mode: Mode, *, revoked: bool
+    starts: Starts, mode: OutcomeKind, *, revoked: bool
 ) -> None:
     south = starts.world[SOUTH]
     revocation = south.revoke(south.credentials["automation/main"][1].id)

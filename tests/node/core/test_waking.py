@@ -8,8 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from comity.node.core.outgoing import Wake
-from comity.node.core.service import CLOCK_READ_EVERY_S, Service
+from comity.node.core.outgoing import ScheduledWakeup
+from comity.node.core.service import CLOCK_READ_EVERY_S, CoalitionService
 from memory_store import MemoryStore
 from nodes import Inline, TrioClock
 
@@ -35,8 +35,8 @@ async def test_a_later_alarm_is_kept(
     autojump_clock: trio.testing.MockClock, after: tuple[float, ...]
 ) -> None:
     core: Any = Sleeper()
-    service = Service(core, Inline())
-    core.outbox = [Wake(core.clock.seconds() + each) for each in after]
+    service = CoalitionService(core, Inline())
+    core.outbox = [ScheduledWakeup(core.clock.seconds() + each) for each in after]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service._wake)
         await service.call(lambda: None)
@@ -50,8 +50,8 @@ async def test_an_alarm_rings_soon_after_the_clock_was_set_forward(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     core: Any = Sleeper()
-    service, month = Service(core, Inline()), 30 * 24 * 3_600.0
-    core.outbox = [Wake(core.clock.seconds() + month)]
+    service, month = CoalitionService(core, Inline()), 30 * 24 * 3_600.0
+    core.outbox = [ScheduledWakeup(core.clock.seconds() + month)]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service._wake)
         await service.call(lambda: None)

@@ -18,7 +18,7 @@ from comity.attestation.logs.notes import checkpoint_of, parse_note
 from comity.attestation.logs.witness import parse_request
 from comity.node.client.audit_client import AuditClient
 from comity.node.core import service, witnessing
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.queries import Store
 from comity.protocol.exchange.frames import CosignFrame, decode_request
 from houses import EarlierClock, LocalTransport, RunningHouse, Street, found, street
@@ -77,7 +77,7 @@ async def checkpointed(house: RunningHouse) -> dict[str, str]:
 async def test_two_copies_of_a_home_end_in_a_proof_that_all_members_hold(place: Path, more: int) -> None:
     """With logs of one size the witnesses find it. Otherwise the longer copy has to meet the other's witness."""
     homes, clock = found(place, (A, B, C)), FastClock()
-    copy = Home(Path(shutil.copytree(homes[A].path, place / "copy")))
+    copy = NodeDirectory(Path(shutil.copytree(homes[A].path, place / "copy")))
     for home, witness in ((homes[A], B), (copy, C)):
         async with street() as here:
             house = await here.start(home, clock=clock)

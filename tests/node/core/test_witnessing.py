@@ -9,7 +9,7 @@ import pytest
 from api_calls import equip, make, step, submit
 from audited import CONTEXT
 from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier
-from comity.attestation.logs.tree import GrowingTree
+from comity.attestation.logs.tree import IncrementalMerkleTree
 from comity.node.client.audit_client import AuditClient
 from houses import DEADLINE_S, found, inhabited
 from older_stores import sql
@@ -33,7 +33,7 @@ async def test_members_cosign_a_checkpoint_over_all_records(place):
         assert await checkpointed(houses[NORTH]) == {}
     store = homes[NORTH].store
     ((witness, key, note),) = sql(store, "SELECT witness, key, note FROM witnessed")
-    tree = GrowingTree(leaf for (leaf,) in sql(store, "SELECT id FROM leaves ORDER BY position"))
+    tree = IncrementalMerkleTree(leaf for (leaf,) in sql(store, "SELECT id FROM leaves ORDER BY position"))
     signed = checkpoint_of(parse_note(note))
     assert witness == f"{SOUTH}/node/n1"
     assert parse_note(note).cosignature(parse_verifier(key)) is not None

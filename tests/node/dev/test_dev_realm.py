@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from api_calls import equip, make, solo, step, submit
-from comity.node.client import NotPermittedError, ReadForm, StepAnswer
+from comity.node.client import NotPermittedError, ReadRequest, StepResponse
 from comity.node.dev import coalition_setup as dev_founding
 from comity.node.dev import folder as dev
 from comity.node.dev.folder import REALM, REFUSED, DevFolder
@@ -41,11 +41,11 @@ async def running(folder: DevFolder) -> AsyncGenerator[list[RunningHouse]]:
         yield houses
 
 
-async def make_hello(folder: DevFolder) -> StepAnswer:
+async def make_hello(folder: DevFolder) -> StepResponse:
     return await trio.to_thread.run_sync(dev_founding.make_first_asset, folder)
 
 
-async def in_production(house: RunningHouse, *inputs: str) -> StepAnswer:
+async def in_production(house: RunningHouse, *inputs: str) -> StepResponse:
     """What a member gets that gives its automation a credential for production, which nobody can keep it from."""
     await equip(house, realms=(PRODUCTION,))
     answer = await submit(house, step("wanted", *inputs, purpose="dev"))
@@ -54,7 +54,7 @@ async def in_production(house: RunningHouse, *inputs: str) -> StepAnswer:
     return answer
 
 
-def codes(answer: StepAnswer) -> set[str]:
+def codes(answer: StepResponse) -> set[str]:
     return {cause.code for cause in answer.causes}
 
 
@@ -99,8 +99,8 @@ async def test_production_reads_nothing_that_was_made_in_dev(
 async def test_another_coalition_does_not_admit_it(folder: DevFolder) -> None:
     content = b"content"
 
-    def read(sidecar: str) -> ReadForm:
-        return ReadForm("", WANTED, sha256(content).hex(), len(content), sidecar=sidecar)
+    def read(sidecar: str) -> ReadRequest:
+        return ReadRequest("", WANTED, sha256(content).hex(), len(content), sidecar=sidecar)
 
     async with running(folder) as (first, second, _):
         sidecar = await make(first, await submit(first, step("wanted", purpose="dev")), content)

@@ -23,7 +23,7 @@ from securesystemslib.signer import SSlibKey
 from structlog.testing import capture_logs
 
 from api_calls import equip, step, submit
-from comity.node.client import ActuationForm, StartForm
+from comity.node.client import MaterializationRequest, StartRequest
 from comity.node.formats.lineage_data import file_digest
 from comity.protocol.bodies.execution import Content
 from comity.protocol.exchange.bundle import decode_bundle
@@ -62,8 +62,8 @@ class Export:
 async def made(house: RunningHouse, asset: str, *inputs: str, asked: Any = (), **content: Any) -> str:
     """Make a version whose bytes are the name of its asset. Returns its permit."""
     answer = await submit(house, step(asset, *inputs, purpose="survival_study", **dict(asked)))
-    started = await house.ask(lambda client: client.start(StartForm(answer.intent, asset)))
-    form = ActuationForm(answer.intent, started.start, asset, sha256(asset), len(asset), "text/csv")
+    started = await house.ask(lambda client: client.start(StartRequest(answer.intent, asset)))
+    form = MaterializationRequest(answer.intent, started.start, asset, sha256(asset), len(asset), "text/csv")
     await house.ask(lambda client: client.actuate(replace(form, **content)))
     return answer.permit
 

@@ -15,7 +15,7 @@ from comity.node.node_dir.address import dial_address, listen_address
 from comity.node.node_dir.config import (
     CONFIG_BYTES_MAX,
     Config,
-    NamedWitness,
+    ExternalWitness,
     config_in,
     format_config,
     read_config,
@@ -41,7 +41,7 @@ FULL = Config(
     automation=b"\xab" * 32,
     wait_default_s=0,
     wait_max_s=5,
-    witness_outside=(NamedWitness(KEY, "https://witness.example/in", "https://witness.example/out"),),
+    witness_outside=(ExternalWitness(KEY, "https://witness.example/in", "https://witness.example/out"),),
     witness_partners=True,
     require_published_rules=True,
     results_data=("own",),
@@ -151,7 +151,7 @@ def test_a_newcomer_finds_every_key_explained() -> None:
     text = "\n".join(line.removeprefix("# ") if line in examples else line for line in lines)
     assert parse_config(text).purpose == "research"
     text = "\n".join(re.sub(r"^# (?=\[witness]|outside =)", "", line) for line in lines)
-    assert parse_config(text).witness_outside == (NamedWitness(KEY, "https://witness.example"),)
+    assert parse_config(text).witness_outside == (ExternalWitness(KEY, "https://witness.example"),)
 
 
 @pytest.mark.parametrize("url", ["https://a:s3cret@b.example", "http://b.example/s3cret", "b.example/s3cret"])

@@ -12,8 +12,8 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
 from comity.node.node_dir.keystore import load_holder_key, load_public
-from comity.node.node_dir.node_directory import Home
-from comity.node.node_dir.signing_devices import Device
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.signing_devices import SigningDevice
 from comity.protocol.bodies.governance import Suspension
 from comity.protocol.errors import ConfigError, DeviceError
 from command_line import comity
@@ -45,7 +45,9 @@ def test_a_token_signs_with_the_pin_of_a_file(
     monkeypatch.setenv("COMITY_PIN", "the file comes first")
     (tmp_path / "pin").touch(0o600)
     (tmp_path / "pin").write_text(f"{PIN}\n")
-    device = Device(f"pkcs11:id=%01;type=private?module-path={MODULE}&pin-source=file:{tmp_path / 'pin'}")
+    device = SigningDevice(
+        f"pkcs11:id=%01;type=private?module-path={MODULE}&pin-source=file:{tmp_path / 'pin'}"
+    )
     assert device.public.suite == suite
     assert verify_signature(device.public, MESSAGE, device.sign(MESSAGE))
 
@@ -60,7 +62,7 @@ def test_a_token_that_cannot_sign_says_why(tmp_path: Path, monkeypatch: pytest.M
     assert "requires a PIN" in comity(*made, address, status=2).errors
     assert not (tmp_path / "home").exists()
     monkeypatch.setenv("COMITY_PIN", "guessed")
-    device = Device(address)
+    device = SigningDevice(address)
     with pytest.raises(ConfigError, match="incorrect PIN") as first:
         device.sign(MESSAGE)
     assert "guessed" not in str(first.value)
@@ -108,7 +110,7 @@ def test_a_wrong_address_is_not_repeated_and_makes_no_key(
     ],
 )
 def test_a_command_may_print_what_key_services_print(tmp_path: Path, suite: str, then: str) -> None:
-    device = Device(make_key_service(tmp_path / "service", suite, then).address)
+    device = SigningDevice(make_key_service(tmp_path / "service", suite, then).address)
     # Half of the signatures of openssl have a high s.
     for _ in range(6 if suite == "p256" else 1):
         assert verify_signature(device.public, MESSAGE, device.sign(MESSAGE))
@@ -119,7 +121,7 @@ def test_a_signature_by_another_key_is_refused(tmp_path: Path) -> None:
     (tmp_path / "shown.json").write_text(comity("key", "show", other.address, "--json").output)
     assert load_public(tmp_path / "shown.json") == load_public(other.place / "public.pem")
     with pytest.raises(ConfigError, match="not a valid signature by key"):
-        Device("command:sh own/sign?public-key=shown.json", tmp_path).sign(MESSAGE)
+        SigningDevice("command:sh own/sign?public-key=shown.json", tmp_path).sign(MESSAGE)
     assert own.calls == 1
 
 
@@ -139,7 +141,7 @@ def test_a_command_that_hangs_is_ended_with_its_children(
     monkeypatch.setattr("comity.node.node_dir.signing_devices.SLOW_S", 0)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as held:  # noqa: PTH123
         with pytest.raises(DeviceError, match="timed out after 1 s"):
-            Device(service.address).sign(MESSAGE)
+            SigningDevice(service.address).sign(MESSAGE)
         os.set_blocking(held.fileno(), True)
         assert held.read() == b""
     assert capsys.readouterr().err == "comity: waiting up to 1 s for command:sh\n"
@@ -169,7 +171,7 @@ def test_the_same_words_make_the_same_record_until_the_secret_is_lost(tmp_path: 
         tmp_path, "north.example", organization_key=make_key_service(tmp_path / "service").address
     )
 
-    def written(at: Home) -> bytes:
+    def written(at: NodeDirectory) -> bytes:
         author = hand_of(at).organization(None, bytes(32))
         return author.write("suspension", Suspension(NO_SALT, "suspended", 9), 1, subject=(bytes(32),)).id
 

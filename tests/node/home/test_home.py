@@ -9,7 +9,13 @@ from pathlib import Path
 import pytest
 
 from comity.node.maintenance.backup import restoring
-from comity.node.node_dir.node_directory import NODE_KEY, ORGANIZATION_KEY, SOCKET_BYTES_MAX, Home, find_home
+from comity.node.node_dir.node_directory import (
+    NODE_KEY,
+    ORGANIZATION_KEY,
+    SOCKET_BYTES_MAX,
+    NodeDirectory,
+    find_home,
+)
 from comity.protocol.errors import ConfigError
 
 
@@ -18,7 +24,7 @@ def mode_of(path: Path) -> int:
 
 
 def test_a_home_is_for_its_owner_alone(tmp_path: Path) -> None:
-    home = Home(tmp_path / "deep" / "home")
+    home = NodeDirectory(tmp_path / "deep" / "home")
     home.create()
     home.create()
     for folder in (home.path, home.keys, home.tokens, home.logs):
@@ -32,14 +38,14 @@ def test_git_leaves_out_a_home_and_not_the_project_around_it(tmp_path: Path) -> 
 
     subprocess.run(["git", "init", "--quiet", str(tmp_path)], check=True)
     (tmp_path / "definitions.py").touch()
-    for home in (Home(tmp_path / "node"), Home(tmp_path)):
+    for home in (NodeDirectory(tmp_path / "node"), NodeDirectory(tmp_path)):
         home.create()
         home.key(ORGANIZATION_KEY).touch()
         assert seen_by_git() == ["?? definitions.py"]
 
 
 def test_what_an_earlier_home_told_git_does_not_fill_a_folder(tmp_path: Path) -> None:
-    home = Home(tmp_path / "node")
+    home = NodeDirectory(tmp_path / "node")
     home.create()
     assert not home.is_free()
     for folder in (home.keys, home.tokens, home.logs):
@@ -57,7 +63,7 @@ def test_what_an_earlier_home_told_git_does_not_fill_a_folder(tmp_path: Path) ->
 
 
 def test_the_layout() -> None:
-    home = Home(Path("/h"))
+    home = NodeDirectory(Path("/h"))
     files = [home.config, home.store, home.socket, home.coalition, home.roots, home.governed, home.logs]
     files += [home.key(NODE_KEY), home.token("bridge")]
     assert [str(file) for file in files] == [
@@ -75,7 +81,7 @@ def test_the_layout() -> None:
 
 @pytest.mark.parametrize("folder", ["", "keys", "tokens"])
 def test_a_home_that_others_may_look_into_is_refused(tmp_path: Path, folder: str) -> None:
-    home = Home(tmp_path / "home")
+    home = NodeDirectory(tmp_path / "home")
     home.create()
     open_folder = home.path / folder
     open_folder.chmod(0o750)
@@ -86,23 +92,23 @@ def test_a_home_that_others_may_look_into_is_refused(tmp_path: Path, folder: str
 
 def test_a_home_that_is_missing_says_how_it_is_made(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="node init"):
-        Home(tmp_path / "absent").require_private()
+        NodeDirectory(tmp_path / "absent").require_private()
 
 
 def test_a_home_too_deep_for_its_socket_is_refused_before_it_is_made(tmp_path: Path) -> None:
     length = SOCKET_BYTES_MAX - len(str(tmp_path)) - len("//node.sock")
-    longest = Home(tmp_path / ("x" * length))
+    longest = NodeDirectory(tmp_path / ("x" * length))
     longest.create()
     assert len(str(longest.socket)) == SOCKET_BYTES_MAX
     with pytest.raises(ConfigError, match="Choose a shorter path"):
-        Home(tmp_path / ("x" * (length + 1))).create()
+        NodeDirectory(tmp_path / ("x" * (length + 1))).create()
     assert [path.name for path in tmp_path.iterdir()] == [longest.path.name]
 
 
 def test_a_home_that_cannot_be_made_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="Can't create the node directory"):
-        Home(tmp_path / "file" / "home").create()
+        NodeDirectory(tmp_path / "file" / "home").create()
 
 
 def test_the_home_is_the_one_named_then_the_environments_then_the_users(tmp_path: Path) -> None:

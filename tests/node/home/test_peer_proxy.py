@@ -16,8 +16,8 @@ import trio
 
 from comity.gossip import http_proxy
 from comity.gossip.addresses import parse_address
-from comity.gossip.http_proxy import Connect, ProxyError
-from comity.gossip.invitees import VisitError, guest_key
+from comity.gossip.http_proxy import ProxyError, TcpConnector
+from comity.gossip.invitees import InviteeRequestError, guest_key
 from comity.gossip.libp2p_invitees import visit
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Peer
@@ -58,7 +58,7 @@ def port_of(site: Site) -> int:
     return parse_address(site.peer.addresses[0])[2]
 
 
-def set_to(place: Path, port: int, password: str = PASSWORD) -> Connect:
+def set_to(place: Path, port: int, password: str = PASSWORD) -> TcpConnector:
     write_file(place / "proxy.password", f"{password}\n".encode(), replace=True)
     return connector(
         place, replace(CONFIG, proxy=f"http://{USER}@127.0.0.1:{port}", proxy_password_file="proxy.password")
@@ -100,7 +100,7 @@ async def test_a_refusal_of_the_proxy_is_explained(north: Site, tmp_path: Path) 
             await connector(tmp_path, replace(CONFIG, proxy=f"http://127.0.0.1:{port}"))(
                 "127.0.0.1", port_of(north)
             )
-        with pytest.raises(VisitError, match=r"status 40[17] .* username and password"):
+        with pytest.raises(InviteeRequestError, match=r"status 40[17] .* username and password"):
             async with visit(SEED, north.key, north.peer.addresses, proxy=set_to(tmp_path, port, "wrong")):
                 pass
     with pytest.raises(ProxyError, match="is unreachable"):
@@ -167,14 +167,14 @@ async def test_the_proxy_of_the_environment_serves_only_if_a_direct_connection_f
         await reach("dropped.example")
         assert running.asked == [(f"CONNECT {place} HTTP/1.1", "Basic dXNlcjpwQHNz") for place in places]
         monkeypatch.setenv("NO_PROXY", ".example")
-        with pytest.raises(VisitError, match="could not connect"):
+        with pytest.raises(InviteeRequestError, match="could not connect"):
             await reach("far.example")
     monkeypatch.delenv("NO_PROXY")
     for malformed in (f"socks5://{USER}:{PASSWORD}@127.0.0.1:1", f"http://{USER}:12/{PASSWORD}@127.0.0.1:1"):
         monkeypatch.setenv("HTTPS_PROXY", malformed)
         await reach("near.example")
         with pytest.raises(
-            VisitError, match=r"HTTPS_PROXY must be a proxy URL in the format http://HOST:PORT\.$"
+            InviteeRequestError, match=r"HTTPS_PROXY must be a proxy URL in the format http://HOST:PORT\.$"
         ):
             await reach("far.example")
 

@@ -10,8 +10,8 @@ import trio
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines import acknowledgement_index as acknowledged_module
 from comity.attestation.state_machines.acknowledger import acknowledge, acknowledging_members
-from comity.node.client.list_filters import Selection
-from comity.node.client.problems import Refused
+from comity.node.client.list_filters import ListFilter
+from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state import record_lookup, revocations
 from comity.node.views import api_listings
 from comity.node.views import lineage as ancestry
@@ -50,7 +50,7 @@ def row(node: RunningNode, record: SignedRecord) -> object:
     return next(
         (
             each
-            for each in api_listings.revocations(node.core, Selection()).rows
+            for each in api_listings.revocations(node.core, ListFilter()).rows
             if each["record"] == record.id.hex()
         ),
         None,
@@ -255,7 +255,7 @@ async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(auto
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(north, revocation)
     await until(lambda: row(institute, revocation) is not None)
-    with pytest.raises(Refused, match="invalidates the permit") as refused:
+    with pytest.raises(RequestRefusedError, match="invalidates the permit") as refused:
         await make(institute, answer, b"used")
     assert refused.value.code == "adverse_held"
     # It stands all the same: with the mark named, it is permitted again, in a round of a later second.

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from comity.node.client.step_schemas import CheckForm, TermForm, VerificationForm
+from comity.node.client.step_schemas import CheckRequest, CodedReason, VerificationRequest
 from comity.node.intents.deciding import explanations
 from comity.node.intents.execution import verifications
 from nodes import RunningNode, running, until
@@ -26,7 +26,7 @@ DEMANDING = RULES + (
 
 
 async def check(node: RunningNode, version: bytes, *, passed: bool, severity: Any = "error") -> None:
-    form = CheckForm(
+    form = CheckRequest(
         A if node.name != NORTH else "plain/a", version.hex(), "rows_there", passed, severity=severity
     )
     await node.service.call(lambda: verifications.checked(node.core, form))
@@ -56,7 +56,7 @@ async def test_what_others_found_good_adds_to_the_weight(autojump_clock) -> None
         assert [(term.code, term.ppm) for term in before.terms] == [("authority_class", 600_000)]
         await check(north, a, passed=True)
         await south.service.fetch_head(A, "")
-        form = VerificationForm(a.hex(), "passed", checks=[TermForm("read_by_hand")])
+        form = VerificationRequest(a.hex(), "passed", checks=[CodedReason("read_by_hand")])
         await south.service.call(lambda: verifications.verify_version(south.core, form))
         await until(lambda: knows(institute, a, "passed", NORTH) and knows(institute, a, "passed", SOUTH))
         after = await weighed(institute, world, "after")

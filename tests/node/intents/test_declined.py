@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from audited import run
-from comity.node.client import LaunchedStep, LaunchForm, NodeClient, OutputForm, StandingsForm
+from comity.node.client import LaunchRequest, LaunchStepSpec, NodeClient, OutputSpec, RunStatusRequest
 from comity.node.signing import approvals_and_tickets
-from comity.node.signing.context import Hand, now
+from comity.node.signing.context import SigningContext, now
 from comity.protocol.serialization.envelope import SignedRecord
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse
@@ -100,8 +100,8 @@ async def test_whoever_asked_is_told_who_declined_and_why(place, north, south, a
 
 
 async def test_a_held_run_says_who_declined(place, north, south):
-    step = LaunchedStep("pooled", [OutputForm("pooled", media_type="text/csv")])
-    form = LaunchForm(
+    step = LaunchStepSpec("pooled", [OutputSpec("pooled", media_type="text/csv")])
+    form = LaunchRequest(
         *("dagster", "run-1", "study", "ab" * 32, [step]),
         context=CONTEXT,
         purpose="survival_study",
@@ -112,7 +112,7 @@ async def test_a_held_run_says_who_declined(place, north, south):
     officer = await approver(south, place, "one")
     words = ("approve", held.steps[0].intent, *officer, "--decline", "too early", "--yes", "--json")
     await heard(north, (await run(south, *words)).json["declined"])
-    (standing,) = await north.ask(lambda client: client.standings(StandingsForm(["run-1"])))
+    (standing,) = await north.ask(lambda client: client.standings(RunStatusRequest(["run-1"])))
     (cause,) = standing.steps["pooled"].declined
     assert standing.standing == "waits"
     assert cause.message.endswith(f'({OFFICER} at {SOUTH}): "too early"')
@@ -234,7 +234,7 @@ async def test_an_approval_that_is_taken_back_revives_no_older_decline(place, mo
     assert (await intent(south, asked.intent))["declined"] == []
 
     def taken_back() -> SignedRecord:
-        hand = Hand.of(south.home.path, None)
+        hand = SigningContext.of(south.home.path, None)
         holder = hand.holder(place / "one.pem", hand.credential(str(officer[3])))
         return approvals_and_tickets.withdrawal(holder, said.json["approval"])
 

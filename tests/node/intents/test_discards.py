@@ -12,15 +12,15 @@ import trio
 
 from api_calls import make, solo, step, submit
 from comity.node.client import (
-    DiscardForm,
-    FormInvalidError,
+    CodedReason,
+    DiscardRequest,
+    InvalidRequestError,
     NodeClient,
     NodeError,
     NotPermittedError,
-    ReadForm,
-    StartForm,
-    StepAnswer,
-    TermForm,
+    ReadRequest,
+    StartRequest,
+    StepResponse,
 )
 from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
@@ -29,19 +29,21 @@ from world import NORTH
 
 ASSET = f"{NORTH}/plain/a"
 CONTENT = b"more than is permitted"
-WHY = TermForm(
+WHY = CodedReason(
     "staged_column_not_permitted", {"column": "inst"}, message="it has a column that is not permitted"
 )
 
 
-async def begun(house: RunningHouse) -> tuple[StepAnswer, DiscardForm]:
+async def begun(house: RunningHouse) -> tuple[StepResponse, DiscardRequest]:
     answer = await submit(house, step("plain/a"))
-    started = await house.ask(partial(NodeClient.start, form=StartForm(answer.intent, ASSET)))
+    started = await house.ask(partial(NodeClient.start, form=StartRequest(answer.intent, ASSET)))
     digest = sha256(CONTENT).hex()
-    return answer, DiscardForm(answer.intent, started.start, ASSET, digest, len(CONTENT), "text/csv", [WHY])
+    return answer, DiscardRequest(
+        answer.intent, started.start, ASSET, digest, len(CONTENT), "text/csv", [WHY]
+    )
 
 
-async def discard(house: RunningHouse, form: DiscardForm) -> Any:
+async def discard(house: RunningHouse, form: DiscardRequest) -> Any:
     return await house.ask(partial(NodeClient.discard, form=form))
 
 
@@ -56,7 +58,7 @@ async def test_a_discarded_version_is_on_the_record_with_its_reason(place: Path)
         assert (failed["header"]["outcome"], failed["header"]["subject"]) == ("failed", [said.actuation])
         assert [check["code"] for check in failed["body"]["checks"]] == ["staged_column_not_permitted"]
         # It is nobody's lineage: not read, no head, and the permit is still good for another attempt.
-        read = ReadForm("", ASSET, form.digest, form.size)
+        read = ReadRequest("", ASSET, form.digest, form.size)
         assert not (await house.ask(partial(NodeClient.read, form=read))).admitted
         again = await submit(house, step("plain/a"))
         assert again.intent == answer.intent
@@ -95,10 +97,10 @@ async def test_a_discard_that_says_nothing_of_the_work(place: Path) -> None:
             ({"start": "00" * 32}, "start_unknown"),
             ({"asset": f"{NORTH}/plain/b"}, "start_unknown"),
             ({"digest": "short"}, "form_invalid"),
-            ({"causes": [TermForm("No Code!")]}, "form_invalid"),
+            ({"causes": [CodedReason("No Code!")]}, "form_invalid"),
             ({"media_type": "y" * 300}, "actuation_unwritable"),
         ):
-            with pytest.raises(FormInvalidError if code == "form_invalid" else NodeError) as caught:
+            with pytest.raises(InvalidRequestError if code == "form_invalid" else NodeError) as caught:
                 await discard(house, dataclasses.replace(form, **changes))
             assert caught.value.code == code, changes
 
@@ -107,7 +109,7 @@ async def test_a_discard_that_says_nothing_of_the_work(place: Path) -> None:
 async def test_many_reasons_are_cut_to_what_a_record_names(place: Path) -> None:
     async with solo(place) as house:
         _, form = await begun(house)
-        causes = [TermForm("staged_column_not_permitted", {"number": n}) for n in range(200)]
+        causes = [CodedReason("staged_column_not_permitted", {"number": n}) for n in range(200)]
         said = await discard(house, dataclasses.replace(form, causes=causes))
         failed = await house.ask(lambda client: client.record(said.verification), "reader")
         assert len(failed["body"]["checks"]) == 64

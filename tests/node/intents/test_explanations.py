@@ -8,11 +8,11 @@ from random import Random
 import pytest
 from rich.console import Console
 
-from comity.attestation.evaluation.evaluation_context import Case, Fault
-from comity.attestation.evaluation.unblocking_needs import Explanation, explain
+from comity.attestation.evaluation.evaluation_context import EvaluationContext, EvaluationFault
+from comity.attestation.evaluation.unblocking_needs import DeferralExplanation, explain
 from comity.node.cli.decisions.intent_output import say_explained
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import InputForm, OutputForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import InputSpec, OutputSpec
 from comity.node.intents.deciding import explanations
 from comity.node.intents.deciding.explanations import ORCHESTRATOR, explain_step
 from comity.node.intents.drafting.drafts import draft, is_governed
@@ -43,9 +43,9 @@ async def test_an_explained_intent_is_never_the_one_that_is_filed(
     """Or its ask, signed and thrown away, would contradict the real ask of the same second."""
     world = World()
     node = node_of(world)
-    cases: list[Case] = []
+    cases: list[EvaluationContext] = []
 
-    def kept(case: Case) -> Explanation:
+    def kept(case: EvaluationContext) -> DeferralExplanation:
         cases.append(case)
         return explain(case)
 
@@ -65,7 +65,7 @@ async def test_a_fault_is_explained_as_an_abstention(
 ) -> None:
     world = World()
     node = node_of(world)
-    fault = Explanation(Fault("policy_fault", "policy_engine_failed"))
+    fault = DeferralExplanation(EvaluationFault("policy_fault", "policy_engine_failed"))
     monkeypatch.setattr(explanations, "explain", lambda case: fault)
     answer = explain_step(node.core, step("plain/a"), defaults(world, NORTH), frozenset(FOUR))
     assert (answer.outcome, answer.causes[0].code, answer.outputs) == ("defer", "policy_fault", [])
@@ -94,12 +94,14 @@ async def test_what_would_be_decided(
 async def test_data_of_a_former_member_stays_governed(autojump_clock: object) -> None:
     """Its domain is no part of an own name, or else patterns such as `*/patients` would not match any more."""
     world = World()
-    node, reads = node_of(world), replace(step("notes"), inputs=[InputForm(f"{BOARD}/patients")])
+    node, reads = node_of(world), replace(step("notes"), inputs=[InputSpec(f"{BOARD}/patients")])
     assert is_governed(node.core, reads)
     node.core.take_epoch(successor(world, START - 1, without=(BOARD,)))
     assert BOARD not in node.core.holdings.epoch.members
     assert is_governed(node.core, reads)
-    with pytest.raises(Refused, match=f"no materialization record for {BOARD}/patients") as refused:
+    with pytest.raises(
+        RequestRefusedError, match=f"no materialization record for {BOARD}/patients"
+    ) as refused:
         draft(node.core, reads, defaults(world, NORTH))
     assert "writes this asset has left the coalition" in refused.value.hint
 
@@ -107,7 +109,7 @@ async def test_data_of_a_former_member_stays_governed(autojump_clock: object) ->
 def test_what_would_be_withheld_after_an_approval_is_said() -> None:
     world = World(policy=policy_body(RULES + APPROVED))
     core = still(world, NORTH)
-    output = OutputForm("released", columns=["inst", "time", "age"], isolates=True)
+    output = OutputSpec("released", columns=["inst", "time", "age"], isolates=True)
     asked = replace(step("released"), outputs=[output], purpose="survival_study")
     answer = explain_step(core, asked, defaults(world, NORTH), frozenset(FOUR))
     assert (answer.outcome, answer.outputs) == ("defer", [])

@@ -14,27 +14,27 @@ import trio
 
 from api_calls import equip, make, solo, step, submit
 from comity.node.client import (
-    EndedRunForm,
-    InputForm,
-    LaunchAnswer,
-    LaunchedStep,
-    LaunchForm,
+    AbandonRunRequest,
+    CodedReason,
+    HeldRunStatus,
+    InputSpec,
+    LaunchRequest,
+    LaunchResponse,
+    LaunchStepSpec,
     NodeClient,
     NotFoundError,
     NotPermittedError,
-    OutputForm,
-    RunStanding,
-    StandingsForm,
-    StepAnswer,
-    TermForm,
-    WithdrawalForm,
+    OutputSpec,
+    RunStatusRequest,
+    StepResponse,
+    WithdrawalRequest,
 )
 from comity.node.derived_state.held_run_lookup import UNHEARD_S_MAX, HeldRun, held_runs
 from comity.node.derived_state.held_run_signers import signable
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.runs.held_run_updates import remember, standing_of
-from comity.node.intents.runs.launches import RefusedRepeats, submit_unit
-from comity.node.notify.notifications import IntentChanges, situation
+from comity.node.intents.runs.launches import RefusalBackoff, submit_unit
+from comity.node.notify.notifications import IntentChangeDetector, situation
 from comity.node.store.rows import IntentRow, RunRow
 from comity.node.telemetry import metrics_at_scrape
 from comity.protocol.serialization.identifiers import sha256
@@ -54,25 +54,25 @@ async def house(place):
         yield running
 
 
-def unit(output: str, *inputs: str) -> LaunchedStep:
-    return LaunchedStep(
-        output, [OutputForm(output, media_type="text/csv")], [InputForm(each) for each in inputs]
+def unit(output: str, *inputs: str) -> LaunchStepSpec:
+    return LaunchStepSpec(
+        output, [OutputSpec(output, media_type="text/csv")], [InputSpec(each) for each in inputs]
     )
 
 
-async def launch(house: RunningHouse, run: str, *steps: LaunchedStep, **changes: Any) -> LaunchAnswer:
+async def launch(house: RunningHouse, run: str, *steps: LaunchStepSpec, **changes: Any) -> LaunchResponse:
     code = sha256(b"code").hex()
-    form = LaunchForm("dagster", run, "study", code, list(steps), context=CONTEXT, holds=True, wait_s=0.3)
+    form = LaunchRequest("dagster", run, "study", code, list(steps), context=CONTEXT, holds=True, wait_s=0.3)
     return await house.ask(lambda client: client.launch(dataclasses.replace(form, **changes)))
 
 
-async def standing(house: RunningHouse, run: str) -> RunStanding:
-    (said,) = await house.ask(lambda client: client.standings(StandingsForm([run])))
+async def standing(house: RunningHouse, run: str) -> HeldRunStatus:
+    (said,) = await house.ask(lambda client: client.standings(RunStatusRequest([run])))
     return said
 
 
 async def end(house: RunningHouse, run: str) -> list[str]:
-    return (await house.ask(lambda client: client.end_run(EndedRunForm(run)))).withdrawn
+    return (await house.ask(lambda client: client.end_run(AbandonRunRequest(run)))).withdrawn
 
 
 async def waiting(house: RunningHouse) -> list[Any]:
@@ -319,8 +319,8 @@ async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(house):
 @pytest.mark.quick
 def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
     core = still(World(), NORTH)
-    form = LaunchForm("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
-    remember(core, form, [(form.steps[0], StepAnswer(intent="", outcome="defer"))])
+    form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
+    remember(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer"))])
 
     def heard(ago: int) -> None:
         (row,) = core.store.runs()
@@ -340,11 +340,11 @@ def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
     """A ticket for one purpose would not cover the other steps."""
     world = World()
     core = still(world, NORTH)
-    defaults = Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+    defaults = StepDefaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
     steps = [unit("plain/a"), dataclasses.replace(unit("plain/b"), purpose="care")]
     for asked, purpose in ((steps[:1], "survival_study"), (steps, "")):
-        form = LaunchForm("dagster", "run-1", "study", sha256(b"code").hex(), asked, holds=True)
-        said = [(each, submit_unit(core, form, each, defaults, RefusedRepeats())) for each in asked]
+        form = LaunchRequest("dagster", "run-1", "study", sha256(b"code").hex(), asked, holds=True)
+        said = [(each, submit_unit(core, form, each, defaults, RefusalBackoff())) for each in asked]
         remember(core, form, said)
         intent = core.holdings.get(bytes.fromhex(said[0][1].intent))
         assert signable(core, intent, [{"code": "launch_ticket"}], "")["purpose"] == purpose
@@ -352,10 +352,10 @@ def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
 
 @pytest.mark.quick
 def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
-    core, teller = still(World(), NORTH), IntentChanges()
-    form = LaunchForm("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
-    cause = TermForm("input_without_lineage", message="it is not here")
-    remember(core, form, [(form.steps[0], StepAnswer(intent="", outcome="defer", causes=[cause]))])
+    core, teller = still(World(), NORTH), IntentChangeDetector()
+    form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
+    cause = CodedReason("input_without_lineage", message="it is not here")
+    remember(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer", causes=[cause]))])
 
     def told() -> list[tuple[str, str]]:
         return [(each.event, each.row["run"]) for each in teller.news(situation(core, teller.told))]
@@ -370,8 +370,8 @@ def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
 @pytest.mark.quick
 def test_a_run_whose_intent_a_new_process_has_not_taken_up_is_asked_for_anew() -> None:
     core, intent = still(World(), NORTH), bytes(32)
-    form = LaunchForm("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
-    remember(core, form, [(form.steps[0], StepAnswer(intent=intent.hex(), outcome="defer"))])
+    form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
+    remember(core, form, [(form.steps[0], StepResponse(intent=intent.hex(), outcome="defer"))])
     for status, stands in (("expired", "unknown"), ("withdrawn", "withdrawn")):
         core.store.save_intent(IntentRow(intent, "run-1", "plain/a", b"", status, b"", updated=1))
         said = standing_of(core, "run-1")
@@ -389,7 +389,7 @@ async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(h
     assert [cause.code for cause in stands.steps["pooled"].causes] == ["intent_revoked"]
     for wrong, error in ((intent, NotPermittedError), ("ab" * 32, NotFoundError)):
         with pytest.raises(error):
-            await house.ask(partial(NodeClient.withdraw_intent, form=WithdrawalForm(wrong)), "operator")
+            await house.ask(partial(NodeClient.withdraw_intent, form=WithdrawalRequest(wrong)), "operator")
 
 
 @pytest.mark.quick

@@ -12,21 +12,21 @@ import trio
 
 from api_calls import CODE, equip, make, released, solo, step, submit
 from comity.node.client import (
-    FormInvalidError,
-    InputForm,
-    LaunchAnswer,
-    LaunchedStep,
-    LaunchForm,
+    HeldRunStatus,
+    InputSpec,
+    InvalidRequestError,
+    LaunchRequest,
+    LaunchResponse,
+    LaunchStepSpec,
     NodeClient,
-    OutputForm,
-    RunStanding,
-    StandingsForm,
-    StartForm,
-    StepAnswer,
-    VerificationForm,
+    OutputSpec,
+    RunStatusRequest,
+    StartRequest,
+    StepResponse,
+    VerificationRequest,
 )
 from comity.node.intents.runs import launches as module
-from comity.node.intents.runs.launches import RefusedRepeats
+from comity.node.intents.runs.launches import RefusalBackoff
 from command_line import comity
 from houses import RunningHouse
 from world import NORTH
@@ -38,23 +38,23 @@ async def house(place):
         yield running
 
 
-def unit(output: str, *inputs: str) -> LaunchedStep:
-    return LaunchedStep(
-        output, [OutputForm(output, media_type="text/csv")], [InputForm(each) for each in inputs]
+def unit(output: str, *inputs: str) -> LaunchStepSpec:
+    return LaunchStepSpec(
+        output, [OutputSpec(output, media_type="text/csv")], [InputSpec(each) for each in inputs]
     )
 
 
-def launch(*steps: LaunchedStep, **changes: Any) -> LaunchForm:
-    form = LaunchForm("dagster", "run-1", "study", CODE, list(steps), wait_s=10.0)
+def launch(*steps: LaunchStepSpec, **changes: Any) -> LaunchRequest:
+    form = LaunchRequest("dagster", "run-1", "study", CODE, list(steps), wait_s=10.0)
     return dataclasses.replace(form, **changes)
 
 
-async def ask(house: RunningHouse, form: LaunchForm) -> LaunchAnswer:
+async def ask(house: RunningHouse, form: LaunchRequest) -> LaunchResponse:
     return await house.ask(lambda client: client.launch(form))
 
 
-async def standings(house: RunningHouse, *runs: str) -> list[RunStanding]:
-    return await house.ask(lambda client: client.standings(StandingsForm(list(runs))))
+async def standings(house: RunningHouse, *runs: str) -> list[HeldRunStatus]:
+    return await house.ask(lambda client: client.standings(RunStatusRequest(list(runs))))
 
 
 def codes(answer: Any) -> list[str]:
@@ -70,7 +70,7 @@ async def test_a_step_finds_the_permit_that_its_launch_has_obtained(house):
     for (name, purpose), asked in zip(purposes.items(), answer.steps, strict=False):
         found = await submit(house, step(name, purpose=purpose))
         assert (found.intent, found.permit) == (asked.intent, asked.permit)
-        begin = StartForm(found.intent, f"{NORTH}/{name}")
+        begin = StartRequest(found.intent, f"{NORTH}/{name}")
         await house.ask(partial(NodeClient.start, form=begin))
     intents = await house.ask(lambda client: client.intents(), "reader")
     assert len(intents) == 2
@@ -94,7 +94,7 @@ async def test_each_step_has_an_answer_of_its_own(house):
 
 async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_is_refused(house):
     together = [*unit("plain/a").outputs, *unit("pooled").outputs, *unit("forbidden/x").outputs]
-    answer = await ask(house, launch(LaunchedStep("all", together)))
+    answer = await ask(house, launch(LaunchStepSpec("all", together)))
     (said,) = answer.steps
     assert (said.outcome, [each.asset for each in said.outputs]) == ("restrict", [f"{NORTH}/plain/a"])
     assert [each.asset for each in said.left_waiting] == [f"{NORTH}/pooled"]
@@ -102,7 +102,7 @@ async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_
 
 @pytest.mark.slow
 async def test_what_is_made_only_together_waits_for_an_approval_of_a_part(place: Path) -> None:
-    both = LaunchedStep("both", [*unit("plain/a").outputs, *unit("pooled").outputs], together=True)
+    both = LaunchStepSpec("both", [*unit("plain/a").outputs, *unit("pooled").outputs], together=True)
     async with solo(place) as house:
         (said,) = (await ask(house, launch(both, wait_s=0.5))).steps
         assert (said.outcome, [need.code for need in said.waits_for]) == ("defer", ["approval"])
@@ -134,9 +134,9 @@ async def test_a_launch_that_is_too_large_is_no_form(house):
         launch(*[unit("plain/a")] * 257),
         launch(later=[unit("plain/a")] * 65),
     ):
-        with pytest.raises(FormInvalidError):
+        with pytest.raises(InvalidRequestError):
             await ask(house, form)
-    with pytest.raises(FormInvalidError):
+    with pytest.raises(InvalidRequestError):
         await standings(house, *["run"] * 257)
 
 
@@ -162,7 +162,7 @@ async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_onc
 async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(house):
     held = (await equip(house, subject="node/other")).id.hex()
 
-    async def tick(number: int) -> StepAnswer:
+    async def tick(number: int) -> StepResponse:
         form = launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True, credential=held)
         return (await ask(house, form)).steps[0]
 
@@ -172,7 +172,7 @@ async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(house):
     await equip(house, subject="node/third")
     made = await ask(house, launch(unit("plain/a")))
     await make(house, made.steps[0], b"a")
-    failed = VerificationForm("plain/a", "failed")
+    failed = VerificationRequest("plain/a", "failed")
     await house.ask(lambda client: client.verify_version(failed), "operator")
     assert (await tick(2)).intent == first.intent
     await trio.to_thread.run_sync(lambda: comity("credential", "revoke", held, "--home", house.home.path))
@@ -190,7 +190,7 @@ async def test_what_is_permitted_is_asked_for_each_time(house):
 
 
 def test_pauses_between_refusals_double_up_to_an_hour() -> None:
-    repeats, now, pauses = RefusedRepeats(), 1_000, list[int]()
+    repeats, now, pauses = RefusalBackoff(), 1_000, list[int]()
     for number in range(9):
         repeats.note(b"step", bytes([number]), now, b"7")
         # The same refusal, shown again, counts once.
@@ -206,7 +206,7 @@ def test_pauses_between_refusals_double_up_to_an_hour() -> None:
 
 def test_refusals_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "REFUSALS_KEPT_MAX", 2)
-    repeats = RefusedRepeats()
+    repeats = RefusalBackoff()
     for number in range(4):
         repeats.note(bytes([number]), b"intent", 1_000, b"7")
     assert [repeats.standing(bytes([n]), 1_001, b"7") is not None for n in range(4)] == [

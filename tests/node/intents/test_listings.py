@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.client.list_filters import Selection
+from comity.node.client.list_filters import ListFilter
 from comity.node.core.core import CoalitionCore
 from comity.node.notify.change_polling import NEWEST, stamp
 from comity.node.views import api_listings, intents_and_decisions, paging
@@ -54,7 +54,7 @@ def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
     world, core, own = flooded()
     decided = {row["decision"] for row in intents_and_decisions.decisions(core)}
     shown: Any = page_views.decided(core)["rows"]
-    taken_back = {row["record"] for row in api_listings.revocations(core, Selection()).rows}
+    taken_back = {row["record"] for row in api_listings.revocations(core, ListFilter()).rows}
     assert len(shown) == page_views.DECIDED_MAX
     for record in own:
         if record.header.kind == "refusal":

@@ -8,14 +8,14 @@ from typing import Any, cast
 
 import pytest
 
-from comity.node.client import OutputForm
-from comity.node.client.problems import Refused
+from comity.node.client import OutputSpec
+from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state.assets import asset_id
 from comity.node.intents.drafting.drafts import draft
 from comity.node.store.head_names import PREVIEWS, filed_as
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head
-from comity.protocol.bodies.execution import Intent, Item
+from comity.protocol.bodies.execution import Intent, OutputPartition
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
 from nodes import still
@@ -25,7 +25,7 @@ from world import INSTITUTE, World
 
 def test_each_partition_follows_its_own_version(tmp_path: Path) -> None:
     names, queries = [f"{number:03}" for number in range(500)], list[str]()
-    outputs = [OutputForm("plain/a", name, reversible=name != "007") for name in reversed(names)]
+    outputs = [OutputSpec("plain/a", name, reversible=name != "007") for name in reversed(names)]
     world = World()
     with closing(Store(tmp_path / "store.sqlite3")) as store:
         core, given = still(world, INSTITUTE, cast("Any", store)), defaults(world, INSTITUTE)
@@ -37,10 +37,11 @@ def test_each_partition_follows_its_own_version(tmp_path: Path) -> None:
         store._reader.set_trace_callback(queries.append)
         intent = decode_body(draft(core, step("plain/a", outputs=outputs), given).intent, Intent)
         assert 0 < len(queries) < 50
-        with pytest.raises(Refused, match="partition 'xxx"):
-            draft(core, step("plain/a", outputs=[*outputs, OutputForm("plain/a", "x" * 256)]), given)
-    items = [Item(generation=1, partition="000"), Item(generation=9, partition="001")]
+        with pytest.raises(RequestRefusedError, match="partition 'xxx"):
+            draft(core, step("plain/a", outputs=[*outputs, OutputSpec("plain/a", "x" * 256)]), given)
+    items = [OutputPartition(generation=1, partition="000"), OutputPartition(generation=9, partition="001")]
     items += [
-        Item(generation=int(name) + 1, partition=name, previous=sha256(name.encode())) for name in names[2:]
+        OutputPartition(generation=int(name) + 1, partition=name, previous=sha256(name.encode()))
+        for name in names[2:]
     ]
     assert [list(group.items) for group in intent.classes] == [[items[7]], items[:7] + items[8:]]

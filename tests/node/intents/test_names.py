@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from api_calls import solo, step, submit
-from comity.node.client import ActuationForm, DiscardForm, OutputForm, StartForm, TermForm
-from comity.node.client.problems import Refused
+from comity.node.client import CodedReason, DiscardRequest, MaterializationRequest, OutputSpec, StartRequest
+from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state.record_limits import require_bounds
 from comity.node.messages.escaping import visible
 from comity.protocol.decision_inputs.editions import Edition
@@ -28,16 +28,18 @@ COLUMNS = [QUESTION, "количество", QUESTION * 20]
 @pytest.mark.slow
 async def test_names_go_into_records_and_come_back(place: Path) -> None:
     async with solo(place) as house:
-        outputs = [OutputForm(ASSET, columns=COLUMNS, media_type="text/csv")]
+        outputs = [OutputSpec(ASSET, columns=COLUMNS, media_type="text/csv")]
         answer = await submit(house, step(ASSET, outputs=outputs))
         assert answer.outcome == "execute", answer
         (permitted,) = answer.outputs
         assert permitted.columns == COLUMNS
         assert permitted.asset.isascii()
         assert visible(permitted.asset).endswith(f"/{ASSET}")
-        begun = await house.ask(lambda client: client.start(StartForm(answer.intent, ASSET)))
+        begun = await house.ask(lambda client: client.start(StartRequest(answer.intent, ASSET)))
         digest = sha256(b"made").hex()
-        made = ActuationForm(answer.intent, begun.start, ASSET, digest, 4, "text/csv", columns=COLUMNS)
+        made = MaterializationRequest(
+            answer.intent, begun.start, ASSET, digest, 4, "text/csv", columns=COLUMNS
+        )
         recorded = (await house.ask(lambda client: client.actuate(made))).actuation
         shown = await house.ask(methodcaller("record", recorded), "reader")
         assert shown["body"]["content"]["columns"] == [name.replace("\n", "_x000A_") for name in COLUMNS]
@@ -48,9 +50,9 @@ async def test_names_go_into_records_and_come_back(place: Path) -> None:
 
         # A reason may name the column, too. It is shortened.
         again = await submit(house, step(ASSET, outputs=outputs, run="run-2"))
-        begun = await house.ask(lambda client: client.start(StartForm(again.intent, ASSET)))
-        why = [TermForm("staged_column_not_permitted", {"column": COLUMNS[2]})]
-        staged = DiscardForm(again.intent, begun.start, ASSET, digest, 4, "text/csv", why)
+        begun = await house.ask(lambda client: client.start(StartRequest(again.intent, ASSET)))
+        why = [CodedReason("staged_column_not_permitted", {"column": COLUMNS[2]})]
+        staged = DiscardRequest(again.intent, begun.start, ASSET, digest, 4, "text/csv", why)
         said = (await house.ask(lambda client: client.discard(staged))).verification
         (reason,) = (await house.ask(methodcaller("record", said), "reader"))["body"]["checks"]
         assert reason["parameters"]["column"] == COLUMNS[2].replace("\n", "_x000A_")[:255]
@@ -60,6 +62,8 @@ def test_the_first_edition_has_shorter_names_and_says_so() -> None:
     world = World()
     intent = decode_body(world[NORTH].intent("plain/a", columns=[QUESTION.replace("\n", " ") * 7]))
     require_bounds(intent, Edition.SECOND)
-    with pytest.raises(Refused, match=r"column name has 294 characters, but .* limit is 255") as told:
+    with pytest.raises(
+        RequestRefusedError, match=r"column name has 294 characters, but .* limit is 255"
+    ) as told:
         require_bounds(intent, Edition.FIRST)
     assert "comity coalition upgrade" in told.value.hint

@@ -15,16 +15,16 @@ from rich.console import Console
 
 import stepping
 from comity.node.cli.rules.audit_mode import say_report
-from comity.node.client.audit_mode_file import EVERYTHING, Observed
-from comity.node.client.launch_schemas import LaunchedStep, LaunchForm
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import InputForm, OutputForm, StepForm
+from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.node.intents.deciding.decisions import submit
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import is_observed
 from comity.node.intents.runs.audit_mode_counting import DAYS_KEPT, AuditModeCounter, note_alive
 from comity.node.intents.runs.held_run_updates import remember
-from comity.node.intents.runs.launches import RefusedRepeats, standing_of, submit_unit
+from comity.node.intents.runs.launches import RefusalBackoff, standing_of, submit_unit
 from comity.node.views.audit_mode_report import _class_has_holder, report
 from comity.node.views.uses import Period, uses
 from comity.protocol.bodies.governance import AuthorityClass, Policy
@@ -36,8 +36,8 @@ from world import FOUR, NORTH, RULES, World, policy_body, taxonomy_body
 DAY = 86_400
 
 
-def form(output: str, *inputs: str, **changes: Any) -> StepForm:
-    return stepping.step(output, *inputs, **{"outputs": [OutputForm(output, isolates=True)], **changes})
+def form(output: str, *inputs: str, **changes: Any) -> StepRequest:
+    return stepping.step(output, *inputs, **{"outputs": [OutputSpec(output, isolates=True)], **changes})
 
 
 class Observing:
@@ -49,13 +49,13 @@ class Observing:
         node.core.admit(world.common)
         node.core.drain()
         self.core, self.observer = node.core, AuditModeCounter()
-        self.defaults = Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
-        self.observe(Observed((EVERYTHING,)))
+        self.defaults = StepDefaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+        self.observe(AuditModePatterns((EVERYTHING,)))
 
-    def observe(self, observed: Observed) -> None:
+    def observe(self, observed: AuditModePatterns) -> None:
         self.core.callbacks = dataclasses.replace(self.core.callbacks, read_audit_mode=lambda: observed)
 
-    def note(self, form: StepForm, reachable: tuple[str, ...] = FOUR) -> None:
+    def note(self, form: StepRequest, reachable: tuple[str, ...] = FOUR) -> None:
         self.observer.note(self.core, form, self.defaults, reachable)
         assert self.core.drain() == []
 
@@ -78,7 +78,7 @@ async def test_an_input_under_observation_counts_as_if_it_had_been_permitted(
         (f"{NORTH}/menu", "refuse", "forbidden_class", "never"),
     ]
     # An input that was not made since is a reason of its own, and hides no other.
-    days = [InputForm("plain/unknown", day) for day in ("mon", "tue")]
+    days = [InputSpec("plain/unknown", day) for day in ("mon", "tue")]
     seen.note(form("pooled", inputs=days))
     said = f"2 partitions of {NORTH}/plain/unknown, such as mon, have no lineage"
     assert seen.said("message", "advice", pattern="pooled")[0] == (
@@ -98,7 +98,7 @@ async def test_uses_under_observation_are_known_after_its_end(
     # Nothing was seen to make `plain/staff`, and no policy covers `menu` or `dishes`.
     seen.note(form("plain/shifts", "plain/staff"))
     seen.note(form("menu", "dishes"))
-    seen.observe(Observed())
+    seen.observe(AuditModePatterns())
     ended = seen.core.clock.now()
 
     def unknown(name: str, since: int = 0) -> str:
@@ -118,7 +118,7 @@ async def test_each_column_that_has_to_be_large_enough_is_a_reason() -> None:
         'forbid(principal, action == Action::"materialize", resource in DataClass::"plain");'
     )
     seen = Observing(policy_body(RULES + rule))
-    outputs = [OutputForm("plain/a", columns=["men", "women"], isolates=True)]
+    outputs = [OutputSpec("plain/a", columns=["men", "women"], isolates=True)]
     seen.note(form("plain/a", outputs=outputs, purpose="care"))
     said = "filter out rows where {} is below 5 or null"
     assert sorted(seen.said("message", "runs")) == [
@@ -139,7 +139,7 @@ async def test_what_an_asset_is_made_from_is_enforced_first(autojump_clock: trio
     seen.note(form("plain/a", run="run-2"))
     assert seen.said("command", since=seen.core.clock.now()) == ["comity observe end plain/a"]
     assert seen.said("command", pattern="plain/c") == ["comity observe end plain/a"]
-    seen.observe(Observed((EVERYTHING, f"!{NORTH}/plain/a")))
+    seen.observe(AuditModePatterns((EVERYTHING, f"!{NORTH}/plain/a")))
     # The run that makes `plain/b` also makes its input, so nobody has to adopt the data of before.
     assert seen.said("advice", "command")[0] == (
         "keep running it together with plain/a, which will get lineage the next time it is materialized",
@@ -155,7 +155,7 @@ async def test_assets_with_the_same_advice_share_it(autojump_clock: trio.testing
     for step in (form("plain/a"), form("plain/b"), form("pooled")):
         seen.note(step)
     reads = {"plain/seed": [], "plain/raw": ["plain/a"], "plain/sums": ["plain/raw", "plain/seed"]}
-    models = [OutputForm(name, isolates=True, reads=read) for name, read in reads.items()]
+    models = [OutputSpec(name, isolates=True, reads=read) for name, read in reads.items()]
     seen.note(form("dbt", "plain/a", outputs=models))
     assert seen.said("asset", "advice")[2:-1] == [
         (f"{NORTH}/plain/raw", "enforce plain/a first, because it is upstream"),
@@ -232,7 +232,7 @@ async def test_runs_are_counted_and_neither_retries_nor_partitions(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     seen = Observing()
-    days = [OutputForm("plain/a", day, isolates=True) for day in ("mon", "tue", "wed")]
+    days = [OutputSpec("plain/a", day, isolates=True) for day in ("mon", "tue", "wed")]
     for run in ("run-1", "run-2", "run-1"):
         seen.note(form("plain/a", outputs=days, run=run))
         autojump_clock.jump(10)
@@ -264,7 +264,7 @@ async def test_a_run_with_several_reasons_is_listed_once(autojump_clock: trio.te
         )
         return captured.get()
 
-    released = form("released", "plain/a", outputs=[OutputForm("released")])
+    released = form("released", "plain/a", outputs=[OutputSpec("released")])
     seen.note(form("plain/a"))
     seen.note(released, reachable=())
     autojump_clock.jump(10)
@@ -330,7 +330,11 @@ async def test_old_observations_go_and_times_without_a_node_are_named(
     ],
 )
 async def test_every_reason_has_an_advice(
-    autojump_clock: trio.testing.MockClock, step: StepForm, reachable: tuple[str, ...], code: str, advice: str
+    autojump_clock: trio.testing.MockClock,
+    step: StepRequest,
+    reachable: tuple[str, ...],
+    code: str,
+    advice: str,
 ) -> None:
     seen = Observing()
     seen.note(step, reachable)
@@ -343,7 +347,7 @@ async def test_a_store_is_advised_if_it_would_help(autojump_clock: trio.testing.
     rule = """@id("kept") @mode("defer") @reason("not_kept") @needs("approval(class=data-protection-officer)")
     forbid(principal, action == Action::"materialize", resource is Asset) unless { context.reversible };"""
     seen = Observing(policy_body(RULES + rule))
-    seen.note(form("pooled", outputs=[OutputForm("pooled")]))
+    seen.note(form("pooled", outputs=[OutputSpec("pooled")]))
     (other, store) = seen.said("code", "advice")
     assert (other[0], "GovernedFilesIOManager" in other[1]) == ("approval_missing", False)
     assert (store[0], "GovernedFilesIOManager" in store[1]) == ("not_kept", True)
@@ -354,15 +358,15 @@ async def test_a_table_in_a_database_has_to_take_missing_values(
 ) -> None:
     for isolates in (True, False):
         seen = Observing()
-        seen.note(form("released", outputs=[OutputForm("released", isolates=isolates)]))
+        seen.note(form("released", outputs=[OutputSpec("released", isolates=isolates)]))
         advice = " ".join(seen.said("advice"))
         assert ("first allow NULL in inst, age" in advice) is not isolates
 
 
 async def test_which_steps_run_as_before(autojump_clock: trio.testing.MockClock) -> None:
     seen = Observing()
-    seen.observe(Observed((f"{NORTH}/released", f"{NORTH}/pooled")))
-    several = form("released", outputs=[OutputForm("released"), OutputForm("patients")])
+    seen.observe(AuditModePatterns((f"{NORTH}/released", f"{NORTH}/pooled")))
+    several = form("released", outputs=[OutputSpec("released"), OutputSpec("patients")])
     for step, expected in (
         (form("released", "patients"), True),
         (form("menu", "released"), True),
@@ -375,7 +379,7 @@ async def test_which_steps_run_as_before(autojump_clock: trio.testing.MockClock)
     # A check that reads enforced assets, too, has only those verified.
     answer = submit(seen.core, form("check", "released", "patients", outputs=[]), seen.defaults)
     assert answer.governed_inputs == [f"{NORTH}/patients"]
-    with pytest.raises(Refused) as excinfo:
+    with pytest.raises(RequestRefusedError) as excinfo:
         submit(seen.core, form("patients", "released"), seen.defaults)
     assert "`comity audit-mode end released`" in excinfo.value.hint
 
@@ -385,45 +389,50 @@ async def test_a_held_run_is_asked_for_again_once_it_is_under_observation(
 ) -> None:
     """The launch gate then lets it go."""
     seen = Observing()
-    seen.observe(Observed())
-    units = [LaunchedStep("pooled", [OutputForm("pooled")]), LaunchedStep("a", [OutputForm("plain/a")])]
-    launch = LaunchForm("dagster", "run-1", "job", sha256(b"code").hex(), units, holds=True)
+    seen.observe(AuditModePatterns())
+    units = [LaunchStepSpec("pooled", [OutputSpec("pooled")]), LaunchStepSpec("a", [OutputSpec("plain/a")])]
+    launch = LaunchRequest("dagster", "run-1", "job", sha256(b"code").hex(), units, holds=True)
 
     def answers() -> list[str]:
-        repeats = RefusedRepeats()
+        repeats = RefusalBackoff()
         said = [(each, submit_unit(seen.core, launch, each, seen.defaults, repeats)) for each in units]
         remember(seen.core, launch, said)
         return [answer.outcome for _, answer in said]
 
     assert answers() == ["defer", "defer"]
     assert standing_of(seen.core, "run-1").standing == "waits"
-    seen.observe(Observed((f"{NORTH}/pooled",)))
+    seen.observe(AuditModePatterns((f"{NORTH}/pooled",)))
     assert standing_of(seen.core, "run-1").standing == "ready"
     assert answers() == ["ungoverned", "defer"]
     assert standing_of(seen.core, "run-1").standing == "waits"
 
 
 def test_the_last_pattern_that_matches_counts() -> None:
-    observed = Observed().start(EVERYTHING).end("a.example/x/**").start("a.example/x/y")
+    observed = AuditModePatterns().start(EVERYTHING).end("a.example/x/**").start("a.example/x/y")
     assert observed.patterns == ("*/**", "!a.example/x/**", "a.example/x/y")
     assert [observed.covers(f"a.example/{name}") for name in ("z", "x/z", "x/y")] == [True, False, True]
     assert observed.words() == "*/**, except a.example/x/**; also a.example/x/y"
     assert observed.start("a.example/x/**").patterns == ("*/**",)
-    assert observed.end(EVERYTHING) == Observed().end("a.example/x") == Observed()
+    assert observed.end(EVERYTHING) == AuditModePatterns().end("a.example/x") == AuditModePatterns()
 
 
 def test_what_is_shown_as_observed_is_what_holds() -> None:
-    observed = Observed().start(EVERYTHING).end("a.example/x").end("a.example/y").start("a.example/y")
+    observed = (
+        AuditModePatterns().start(EVERYTHING).end("a.example/x").end("a.example/y").start("a.example/y")
+    )
     assert observed.words() == "*/**, except a.example/x"
-    assert observed.end("a.example/z").start("a.example/x") == Observed((EVERYTHING, "!a.example/z"))
+    assert observed.end("a.example/z").start("a.example/x") == AuditModePatterns((EVERYTHING, "!a.example/z"))
     within = observed.end("a.example/r/**").start("a.example/r/one").end("b.example/x")
     assert within.words() == (
         "*/**, except a.example/x, except a.example/r/**, except b.example/x; also a.example/r/one"
     )
     # Files of earlier releases have rules without an effect.
-    old = Observed((EVERYTHING, "!a.example/x", "a.example/y"))
+    old = AuditModePatterns((EVERYTHING, "!a.example/x", "a.example/y"))
     assert old.words() == "*/**, except a.example/x; also a.example/y"
-    assert Observed().start("a.example/x").start("a.example/y").end("a.example/x").words() == "a.example/y"
+    assert (
+        AuditModePatterns().start("a.example/x").start("a.example/y").end("a.example/x").words()
+        == "a.example/y"
+    )
 
 
 @pytest.mark.slow
@@ -432,8 +441,8 @@ def test_the_last_command_for_an_asset_counts() -> None:
     assets = ("a/x", "a/x/y", "a/x/z", "a/w/y", "b/x/y", "b/x")
     commands = [(pattern, is_start) for pattern in patterns for is_start in (True, False)]
     # All sequences of up to four commands. Sequences that lead to the same patterns go on as one.
-    states = {Observed()}
-    assert not any(map(Observed().covers, assets))
+    states = {AuditModePatterns()}
+    assert not any(map(AuditModePatterns().covers, assets))
     for _ in range(4):
         for before, (pattern, is_start) in itertools.product(tuple(states), commands):
             observed = before.start(pattern) if is_start else before.end(pattern)

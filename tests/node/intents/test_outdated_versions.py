@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.authority.authoring import Author
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import InputForm, OutputForm, StepForm
+from comity.attestation.authority.authoring import SigningIdentity
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.node.intents.deciding.explanations import explain_step
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import columns_made, draft, missing_inputs
 from comity.node.views.why import why
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.serialization.identifiers import sha256
 from memory_network import MemoryNetwork
@@ -27,9 +27,11 @@ from world import COLUMNS, FOUR, INSTITUTE, NORTH, START, World, digest_of, poli
 RELEASED = f"{NORTH}/released"
 
 
-def reads(**output: Any) -> StepForm:
-    made, read = [OutputForm("plain/summary", **output)], [InputForm(RELEASED)]
-    return StepForm("dagster", "run-2", "summary", "job", sha256(b"code").hex(), made, read, purpose="care")
+def reads(**output: Any) -> StepRequest:
+    made, read = [OutputSpec("plain/summary", **output)], [InputSpec(RELEASED)]
+    return StepRequest(
+        "dagster", "run-2", "summary", "job", sha256(b"code").hex(), made, read, purpose="care"
+    )
 
 
 class Reader:
@@ -41,7 +43,7 @@ class Reader:
         share(self.world, NORTH, INSTITUTE)
         self.node = RunningNode(self.world[member], MemoryNetwork(Random(1)), TrioClock())
         self.core = self.node.core
-        self.defaults = Defaults("care", self.world[member].credentials["automation/main"][1].id)
+        self.defaults = StepDefaults("care", self.world[member].credentials["automation/main"][1].id)
         self.learn()
 
     def learn(self) -> None:
@@ -65,7 +67,7 @@ class Reader:
             for rule in body.assets
         ]
         policy = policy_body(assets=tuple(rules))
-        author: Author = self.world[NORTH].owner
+        author: SigningIdentity = self.world[NORTH].owner
         record = write_exact(author, "policy", policy)
         self.core.admit([record])
         epoch = successor(self.world, START - 1, policies=(digest_of(policy),))
@@ -74,7 +76,7 @@ class Reader:
             organization.holdings.admit([record])
             organization.holdings.adopt(epoch)
 
-    def ask(self, form: StepForm) -> Any:
+    def ask(self, form: StepRequest) -> Any:
         return draft(self.core, form, self.defaults).intent
 
 
@@ -84,7 +86,7 @@ async def test_nobody_reads_a_column_that_a_new_policy_withholds(autojump_clock:
     assert reader.ask(reads())
     reader.withhold("sex", "time")
     with pytest.raises(
-        Refused, match=f"until {NORTH} materializes it again. Affected columns: time, sex"
+        RequestRefusedError, match=f"until {NORTH} materializes it again. Affected columns: time, sex"
     ) as refused:
         reader.ask(reads())
     assert refused.value.code == "input_without_lineage"
@@ -100,8 +102,12 @@ async def test_nobody_reads_a_column_that_a_new_policy_withholds(autojump_clock:
     patients = next(
         r.id for r in known if r.header.outcome == "promoted" and r.body.asset.endswith("/patients")
     )
-    again = ItemClass(
-        asset=RELEASED, items=(Item(generation=2),), columns=COLUMNS, inputs=(patients,), reversible=True
+    again = PartitionGroup(
+        asset=RELEASED,
+        items=(OutputPartition(generation=2),),
+        columns=COLUMNS,
+        inputs=(patients,),
+        reversible=True,
     )
     clinic.actuate(
         permit_of(reader.world, clinic.intent(groups=(again,), purpose="survival_study", run="run-3"))
@@ -114,13 +120,13 @@ async def test_a_step_whose_outputs_lack_the_columns_goes_on(autojump_clock: obj
     reader = Reader(INSTITUTE)
     reader.withhold("sex")
     assert reader.ask(reads(columns=["status", "ph_ecog"]))
-    with pytest.raises(Refused, match="Affected columns: sex"):
+    with pytest.raises(RequestRefusedError, match="Affected columns: sex"):
         reader.ask(reads(columns=["status", "sex"]))
     both = replace(
-        reads(columns=["status"]), outputs=[OutputForm("plain/a", columns=["status"]), OutputForm("plain/b")]
+        reads(columns=["status"]), outputs=[OutputSpec("plain/a", columns=["status"]), OutputSpec("plain/b")]
     )
     assert columns_made(reader.core, both.outputs) is None
-    with pytest.raises(Refused, match="Affected columns: sex"):
+    with pytest.raises(RequestRefusedError, match="Affected columns: sex"):
         reader.ask(both)
 
 

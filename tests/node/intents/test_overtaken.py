@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from comity.node.client.launch_schemas import LaunchedStep, LaunchForm
-from comity.node.client.step_schemas import CheckForm, OutputForm
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
+from comity.node.client.step_schemas import CheckRequest, OutputSpec
 from comity.node.derived_state import step_responses
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import verifications
@@ -36,8 +36,8 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_c
         await make(node, await submit(node, world, step("plain/a", run="run-1")), b"one")
         asked = await submit(node, world, step("pooled", "plain/a", run="run-1"))
         held = await submit(node, world, step("pooled", "plain/a", run="run-2", code=sha256(b"other").hex()))
-        form = LaunchForm(
-            "dagster", "run-2", "study", "", [LaunchedStep("pooled", [OutputForm("pooled")])], holds=True
+        form = LaunchRequest(
+            "dagster", "run-2", "study", "", [LaunchStepSpec("pooled", [OutputSpec("pooled")])], holds=True
         )
         held_run_updates.remember(node.core, form, [(form.steps[0], held)])
         assert standing(node, asked.intent) == standing(node, held.intent) == "deferred"
@@ -80,7 +80,9 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump_clock)
         await until(lambda: len(node.service.connected()) == 3)
         asked = await submit(node, world, step("pooled", credential=brief.id.hex()))
         assert standing(node, asked.intent) == "deferred"
-        form = LaunchForm("dagster", "run-1", "study", "", [LaunchedStep("pooled", [OutputForm("pooled")])])
+        form = LaunchRequest(
+            "dagster", "run-1", "study", "", [LaunchStepSpec("pooled", [OutputSpec("pooled")])]
+        )
         held_run_updates.remember(node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)])
         stands = held_run_updates.standing_of(node.core, "run-1")
         assert stands is not None
@@ -105,7 +107,7 @@ async def test_an_intent_whose_input_fails_a_check_is_refused_before_anybody_app
         read = node.store.heads(f"{INSTITUTE}/plain/a")[0].actuation
         asked = await submit(node, world, step("pooled", "plain/a"))
         assert standing(node, asked.intent) == "deferred"
-        form = CheckForm("plain/a", read.hex(), "row_count", passed=False)
+        form = CheckRequest("plain/a", read.hex(), "row_count", passed=False)
         await node.service.call(lambda: verifications.checked(node.core, form))
         await until(lambda: standing(node, asked.intent) == "refused")
         causes = decisions.answer(node.core, bytes.fromhex(asked.intent)).causes

@@ -12,23 +12,23 @@ from pathlib import Path
 import pytest
 
 from api_calls import equip, make, released, step, submit, submit_record
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.node.client import (
-    ActuationForm,
+    MaterializationRequest,
     NodeClient,
     NodeError,
     NotPermittedError,
-    OutputForm,
-    ReadAnswer,
-    ReadForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
+    OutputSpec,
+    ReadRequest,
+    ReadResponse,
+    StartRequest,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.client.launch_schemas import continuation_of
-from comity.node.client.step_schemas import ContextForm
+from comity.node.client.step_schemas import StepMeasurement
 from comity.node.node_dir.keystore import companion, create_key
-from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
+from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
 from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.execution import Observation
@@ -51,38 +51,38 @@ async def two(place: Path) -> AsyncGenerator[tuple[RunningHouse, RunningHouse]]:
         yield houses[NORTH], houses[SOUTH]
 
 
-def in_partition(form: StepForm, partition: str) -> StepForm:
+def in_partition(form: StepRequest, partition: str) -> StepRequest:
     (output,) = form.outputs
-    return dataclasses.replace(form, outputs=[OutputForm(output.asset, partition, media_type="text/csv")])
+    return dataclasses.replace(form, outputs=[OutputSpec(output.asset, partition, media_type="text/csv")])
 
 
 async def make_partition(house: RunningHouse, partition: str, content: bytes) -> str:
     answer = await submit(house, in_partition(step("plain/a", run=f"run-{partition}"), partition))
-    started = await house.ask(lambda client: client.start(StartForm(answer.intent, ASSET, partition)))
+    started = await house.ask(lambda client: client.start(StartRequest(answer.intent, ASSET, partition)))
     form = actuation(answer.intent, started.start, content, partition)
     return (await house.ask(lambda client: client.actuate(form))).sidecar
 
 
-def actuation(intent: str, start: str, content: bytes, partition: str = "") -> ActuationForm:
+def actuation(intent: str, start: str, content: bytes, partition: str = "") -> MaterializationRequest:
     digest = sha256(content).hex()
-    return ActuationForm(intent, start, ASSET, digest, len(content), "text/csv", partition=partition)
+    return MaterializationRequest(intent, start, ASSET, digest, len(content), "text/csv", partition=partition)
 
 
-def reading(content: bytes, sidecar: str, partition: str = "") -> ReadForm:
-    return ReadForm("", ASSET, sha256(content).hex(), len(content), sidecar=sidecar, partition=partition)
+def reading(content: bytes, sidecar: str, partition: str = "") -> ReadRequest:
+    return ReadRequest("", ASSET, sha256(content).hex(), len(content), sidecar=sidecar, partition=partition)
 
 
-async def read(house: RunningHouse, form: ReadForm) -> ReadAnswer:
+async def read(house: RunningHouse, form: ReadRequest) -> ReadResponse:
     return await house.ask(lambda client: client.read(form))
 
 
 async def refused_start(house: RunningHouse, intent: str) -> str:
     with pytest.raises(NodeError) as caught:
-        await house.ask(lambda client: client.start(StartForm(intent, ASSET)))
+        await house.ask(lambda client: client.start(StartRequest(intent, ASSET)))
     return caught.value.code
 
 
-async def refused_actuation(house: RunningHouse, form: ActuationForm) -> str:
+async def refused_actuation(house: RunningHouse, form: MaterializationRequest) -> str:
     with pytest.raises(NodeError) as caught:
         await house.ask(lambda client: client.actuate(form))
     return caught.value.code
@@ -111,7 +111,7 @@ async def test_a_permit_for_a_second_run(place: Path) -> None:
 async def test_a_start_for_a_second_actuation(place: Path) -> None:
     async with two(place) as (north, _):
         answer = await submit(north, step("plain/a"))
-        started = await north.ask(lambda client: client.start(StartForm(answer.intent, ASSET)))
+        started = await north.ask(lambda client: client.start(StartRequest(answer.intent, ASSET)))
         await north.ask(lambda client: client.actuate(actuation(answer.intent, started.start, b"one")))
         again = actuation(answer.intent, started.start, b"other")
         assert await refused_actuation(north, again) == "permit_used"
@@ -126,7 +126,7 @@ async def test_a_run_that_goes_on_with_anothers_results_has_its_own_authority(pl
         ]
         begun = step("plain/a", run="run-1", credential=wide.id.hex())
         first = await submit(north, begun)
-        await north.ask(lambda client: client.start(StartForm(first.intent, ASSET, run="run-1")))
+        await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
         again = dataclasses.replace(begun, run="run-2", resumes=["run-1"], goes_on=["run-1"])
         assert (await submit(north, again)).intent == first.intent
         other = await submit(north, dataclasses.replace(again, credential=narrow.id.hex()))
@@ -139,7 +139,7 @@ async def test_an_attempt_number_is_used_once(place: Path) -> None:
     async with two(place) as (north, _):
         answer = await submit(north, step("plain/a"))
         shown = await north.ask(lambda client: client.intent(answer.intent), "reader")
-        form = StartForm(answer.intent, ASSET)
+        form = StartRequest(answer.intent, ASSET)
         attempts = [
             (await north.ask(lambda client: client.start(form))).attempt
             for _ in range(shown["body"]["attempts_max"])
@@ -151,10 +151,12 @@ async def test_an_attempt_number_is_used_once(place: Path) -> None:
 async def test_a_start_of_another_node_or_another_run(place: Path) -> None:
     async with two(place) as (north, south):
         theirs = await submit(south, step("plain/a"))
-        foreign = await south.ask(lambda client: client.start(StartForm(theirs.intent, f"{SOUTH}/plain/a")))
+        foreign = await south.ask(
+            lambda client: client.start(StartRequest(theirs.intent, f"{SOUTH}/plain/a"))
+        )
         # Of the same output: another run with other code.
         other = await submit(north, step("plain/a", run="run-b", code=sha256(b"other").hex()))
-        of_other = await north.ask(lambda client: client.start(StartForm(other.intent, ASSET)))
+        of_other = await north.ask(lambda client: client.start(StartRequest(other.intent, ASSET)))
         answer = await submit(north, step("plain/a"))
         for start in (foreign.start, of_other.start):
             form = actuation(answer.intent, start, b"a")
@@ -242,7 +244,7 @@ async def test_another_runs_lineage_beside_these_bytes(place: Path) -> None:
 # What people sign
 
 
-async def with_person(north: RunningHouse, wish: CredentialOptions) -> Author:
+async def with_person(north: RunningHouse, wish: CredentialOptions) -> SigningIdentity:
     path = north.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
     credential, _ = sign_credential(hand_of(north.home), dataclasses.replace(wish, public=companion(path)))
@@ -256,10 +258,10 @@ async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
         holder = await with_person(north, wish)
 
         def signed(for_run: str, assets: str) -> str:
-            words = TicketWords(run=for_run, job="study", assets=(assets,))
+            words = TicketOptions(run=for_run, job="study", assets=(assets,))
             return base64.b64encode(launch_ticket(holder, words).encoded()).decode()
 
-        async def run(name: str, output: str, ticket: str = signed("run-1", "plain/**")) -> StepAnswer:
+        async def run(name: str, output: str, ticket: str = signed("run-1", "plain/**")) -> StepResponse:
             return await submit(north, step(output, run=name, ticket=ticket))
 
         first = await run("run-1", "plain/a")
@@ -280,10 +282,10 @@ async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
     async with two(place) as (north, _):
         wish = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
         holder = await with_person(north, wish)
-        ticket = launch_ticket(holder, TicketWords(run="", job="study", assets=("plain/**",)))
+        ticket = launch_ticket(holder, TicketOptions(run="", job="study", assets=("plain/**",)))
         text = base64.b64encode(ticket.encoded()).decode()
 
-        async def run(name: str, output: str) -> StepAnswer:
+        async def run(name: str, output: str) -> StepResponse:
             return await submit(north, step(output, run=name, ticket=text))
 
         first = await run("run-1", "plain/a")
@@ -296,17 +298,17 @@ async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
 async def test_a_permit_that_another_run_has_begun_to_use(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit(north, step("plain/a", run="run-1"))
-        started = await north.ask(lambda client: client.start(StartForm(first.intent, ASSET, run="run-1")))
+        started = await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
         assert started.attempt == 1
         with pytest.raises(NotPermittedError) as caught:
-            await north.ask(lambda client: client.start(StartForm(first.intent, ASSET, run="run-2")))
+            await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-2")))
         assert caught.value.code == "permit_of_another_run"
         # Another run is given an intent of its own, and the same run goes on with its next attempt.
         second = await submit(north, step("plain/a", run="run-2"))
         assert (second.outcome, second.intent != first.intent) == ("execute", True)
         again = await submit(north, step("plain/a", run="run-1"))
         assert again.intent == first.intent
-        started = await north.ask(lambda client: client.start(StartForm(first.intent, ASSET, run="run-1")))
+        started = await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
         assert started.attempt == 2
 
 
@@ -317,11 +319,11 @@ async def test_a_permit_taken_by_a_run_that_never_asked(place: Path) -> None:
         # Something else that the other run asked for is no claim, and neither is saying that it resumes the first.
         await submit(north, step("plain/b", run="run-2"))
         for resumes in ([], ["run-1"]):
-            taking = StartForm(first.intent, ASSET, run="run-2", resumes=resumes)
+            taking = StartRequest(first.intent, ASSET, run="run-2", resumes=resumes)
             with pytest.raises(NotPermittedError) as caught:
                 await north.ask(partial(NodeClient.start, form=taking))
             assert caught.value.code == "permit_of_another_run"
-        started = await north.ask(lambda client: client.start(StartForm(first.intent, ASSET, run="run-1")))
+        started = await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
         assert started.attempt == 1
 
 
@@ -330,9 +332,9 @@ async def test_a_permit_that_no_run_has_begun_to_use_is_taken_over(place: Path) 
         first = await submit(north, step("plain/a", run="run-1"))
         second = await submit(north, step("plain/a", run="run-2"))
         assert second.intent == first.intent
-        await north.ask(lambda client: client.start(StartForm(first.intent, ASSET, run="run-2")))
+        await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-2")))
         with pytest.raises(NotPermittedError) as caught:
-            await north.ask(lambda client: client.start(StartForm(first.intent, ASSET, run="run-1")))
+            await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
         assert caught.value.code == "permit_of_another_run"
 
 
@@ -340,7 +342,7 @@ async def test_a_permit_that_no_run_has_begun_to_use_is_taken_over(place: Path) 
 async def test_a_permit_for_the_code_as_earlier_bridges_name_it(place: Path) -> None:
     """They named all files of the evidence, with those that nothing uses."""
     whole, used = sha256(b"all files").hex(), sha256(b"files that may run").hex()
-    evidence = ContextForm("CPython 3.11.7", "linux-x86_64", sha256(b"installed").hex(), 1, whole, 3)
+    evidence = StepMeasurement("CPython 3.11.7", "linux-x86_64", sha256(b"installed").hex(), 1, whole, 3)
     async with two(place) as (north, _):
         first = await submit(north, step("plain/a", run="run-1", code=whole, context=evidence))
         second = await submit(north, step("plain/a", run="run-2", code=used, context=evidence))
@@ -389,7 +391,7 @@ async def test_an_approval_of_another_intent(place: Path) -> None:
         )
         officer = await with_person(south, wish)
 
-        async def waits(run: str) -> StepAnswer:
+        async def waits(run: str) -> StepResponse:
             form = step("pooled", f"{NORTH}/released", run=run, purpose="survival_study", wait_s=0.5)
             return await submit(north, dataclasses.replace(form, code=sha256(run.encode()).hex()))
 

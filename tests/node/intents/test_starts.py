@@ -13,15 +13,15 @@ import pytest
 from api_calls import equip, solo, step, submit
 from comity.attestation.bundles.engine_ids import engine_id, vectors_digest
 from comity.node.client import (
-    ActuationForm,
-    FormInvalidError,
+    InvalidRequestError,
+    MaterializationRequest,
     NotPermittedError,
-    OutputForm,
-    ReadForm,
-    ReleaseForm,
-    StartAnswer,
-    StartForm,
-    StepAnswer,
+    OutputSpec,
+    ReadRequest,
+    ReleaseRequest,
+    StartRequest,
+    StartResponse,
+    StepResponse,
 )
 from comity.node.client.governance_schemas import EVERYBODY
 from comity.node.client.step_schemas import STARTED_TOGETHER_MAX
@@ -37,17 +37,17 @@ from world import NORTH
 DAYS = ["2026-01-01", "2026-01-02", "2026-01-03", "2026-01-04"]
 
 
-async def asked(house: RunningHouse, days: Sequence[str] = DAYS) -> StepAnswer:
-    outputs = [OutputForm("plain/a", partition=day, media_type="text/csv") for day in days]
+async def asked(house: RunningHouse, days: Sequence[str] = DAYS) -> StepResponse:
+    outputs = [OutputSpec("plain/a", partition=day, media_type="text/csv") for day in days]
     answer = await submit(house, step("plain/a", outputs=outputs))
     assert answer.outcome == "execute", answer
     return answer
 
 
 async def start(
-    house: RunningHouse, answer: StepAnswer, first: str, *also: str, goes_on: bool = False
-) -> StartAnswer:
-    form = StartForm(answer.intent, "plain/a", first, also=list(also), goes_on=goes_on)
+    house: RunningHouse, answer: StepResponse, first: str, *also: str, goes_on: bool = False
+) -> StartResponse:
+    form = StartRequest(answer.intent, "plain/a", first, also=list(also), goes_on=goes_on)
     return await house.ask(lambda client: client.start(form))
 
 
@@ -92,7 +92,9 @@ async def test_those_before_the_first_that_cannot_begin_are_begun(place: Path) -
         answer = await asked(house)
         third = await start(house, answer, DAYS[2])
         digest = sha256(b"made").hex()
-        made = ActuationForm(answer.intent, third.start, "plain/a", digest, 4, "text/csv", partition=DAYS[2])
+        made = MaterializationRequest(
+            answer.intent, third.start, "plain/a", digest, 4, "text/csv", partition=DAYS[2]
+        )
         await house.ask(lambda client: client.actuate(made))
         begun = await start(house, answer, *DAYS)
         assert [each.attempt for each in (begun, *begun.also)] == [1, 1]
@@ -107,7 +109,7 @@ async def test_what_the_permit_does_not_list_is_not_begun(place: Path) -> None:
         answer = await asked(house)
         begun = await start(house, answer, DAYS[0], "2027-01-01", DAYS[1])
         assert begun.also == []
-        with pytest.raises(FormInvalidError, match=f"at most {STARTED_TOGETHER_MAX}"):
+        with pytest.raises(InvalidRequestError, match=f"at most {STARTED_TOGETHER_MAX}"):
             await start(house, answer, DAYS[0], *["x"] * (STARTED_TOGETHER_MAX + 1))
 
 
@@ -116,7 +118,7 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
         answer = await asked(house)
         begun = await start(house, answer, *DAYS)
         forms = [
-            ActuationForm(
+            MaterializationRequest(
                 answer.intent, each.start, "plain/a", sha256(day.encode()).hex(), 4, "text/csv", day
             )
             for day, each in zip(DAYS, (begun, *begun.also), strict=True)
@@ -132,7 +134,7 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
                 form.digest,
             )
             # The sidecar of a version is whole, and the same as for anybody who asks later.
-            read = ReadForm("", "plain/a", form.digest, 4, form.partition)
+            read = ReadRequest("", "plain/a", form.digest, 4, form.partition)
             assert (await house.ask(lambda client, read=read: client.read(read))).sidecar == actuation.sidecar
         with pytest.raises(NotPermittedError) as caught:
             await house.ask(lambda client: client.actuate(replace(forms[1], also=forms[2:])))
@@ -140,7 +142,7 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
         rest = await house.ask(lambda client: client.actuate(replace(forms[2], also=forms[3:])))
         assert len(rest.also) == 1
         many = replace(forms[0], also=forms[:1] * (STARTED_TOGETHER_MAX + 1))
-        with pytest.raises(FormInvalidError, match=f"at most {STARTED_TOGETHER_MAX}"):
+        with pytest.raises(InvalidRequestError, match=f"at most {STARTED_TOGETHER_MAX}"):
             await house.ask(lambda client: client.actuate(many))
 
 
@@ -161,7 +163,7 @@ async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_brin
         answer = await asked(house, days)
         begun = await start(house, answer, *days)
         forms = [
-            ActuationForm(answer.intent, each.start, "plain/a", digest, 4, "text/csv", day)
+            MaterializationRequest(answer.intent, each.start, "plain/a", digest, 4, "text/csv", day)
             for day, each in zip(days, (begun, *begun.also), strict=True)
         ]
         made = await house.ask(lambda client: client.actuate(replace(forms[0], also=forms[1:])))
@@ -171,10 +173,10 @@ async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_brin
             days[-1],
         ]
         # A copy for partners has all that vouches for it.
-        release = ReleaseForm(made.also[0].actuation, EVERYBODY, copying=True)
+        release = ReleaseRequest(made.also[0].actuation, EVERYBODY, copying=True)
         assert has_intent((await house.ask(lambda client: client.releasable(release))).sidecar)
     homes[NORTH].store.unlink()
     async with inhabited(homes) as houses:
         for day, sidecar in zip(days, sidecars, strict=True):
-            read = ReadForm("", "plain/a", digest, 4, day, sidecar=sidecar)
+            read = ReadRequest("", "plain/a", digest, 4, day, sidecar=sidecar)
             assert (await houses[NORTH].ask(lambda client, read=read: client.read(read))).admitted, day

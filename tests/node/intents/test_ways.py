@@ -14,17 +14,17 @@ from hypothesis import strategies as st
 
 import stepping
 from comity.attestation.state_machines.supporting_records import certificate_records
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import (
-    ActuationForm,
-    DiscardForm,
-    OutputForm,
-    StartForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
-    VerificationForm,
-    WayTried,
+    CodedReason,
+    DiscardRequest,
+    ExecutionModePrediction,
+    MaterializationRequest,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
+    VerificationRequest,
 )
 from comity.node.core.heads import standing_heads
 from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_state
@@ -70,25 +70,27 @@ def world_of(*ways: str, rules: str = RULES, realms: tuple[str, ...] = REALMS) -
     return world
 
 
-def form(output: str, *inputs: str, run: str = "1", isolates: bool = True) -> StepForm:
-    return stepping.step(output, *inputs, run=f"run-{run}", outputs=[OutputForm(output, isolates=isolates)])
+def form(output: str, *inputs: str, run: str = "1", isolates: bool = True) -> StepRequest:
+    return stepping.step(output, *inputs, run=f"run-{run}", outputs=[OutputSpec(output, isolates=isolates)])
 
 
-def defaults(world: World, name: str) -> credentials_and_tickets.Defaults:
-    return credentials_and_tickets.Defaults("care", world[name].credentials["automation/apart"][1].id)
+def defaults(world: World, name: str) -> credentials_and_tickets.StepDefaults:
+    return credentials_and_tickets.StepDefaults("care", world[name].credentials["automation/apart"][1].id)
 
 
-async def asked(node: RunningNode, world: World, step: StepForm) -> StepAnswer:
+async def asked(node: RunningNode, world: World, step: StepRequest) -> StepResponse:
     answer = await node.service.call(lambda: decisions.submit(node.core, step, defaults(world, node.name)))
     intent = bytes.fromhex(answer.intent)
     await node.service.wait_for(intent, lambda: stepping.settled(node, intent), 30)
     return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
-async def made(node: RunningNode, answer: StepAnswer, content: bytes = b"x") -> bytes:
+async def made(node: RunningNode, answer: StepResponse, content: bytes = b"x") -> bytes:
     (output,) = answer.outputs
-    started = await node.service.call(lambda: starts.start(node.core, StartForm(answer.intent, output.asset)))
-    said = ActuationForm(
+    started = await node.service.call(
+        lambda: starts.start(node.core, StartRequest(answer.intent, output.asset))
+    )
+    said = MaterializationRequest(
         answer.intent, started.start, output.asset, sha256(content).hex(), len(content), "text/csv"
     )
     done = await node.service.call(lambda: materializations.actuate(node.core, said))
@@ -98,7 +100,7 @@ async def made(node: RunningNode, answer: StepAnswer, content: bytes = b"x") -> 
 async def staged(node: RunningNode, world: World, run: str, content: bytes) -> bytes:
     """Make a version of `plain/a` in production."""
     credential = world[NORTH].credentials["automation/main"][1].id
-    production = credentials_and_tickets.Defaults("survival_study", credential)
+    production = credentials_and_tickets.StepDefaults("survival_study", credential)
     answer = await node.service.call(decisions.submit, node.core, form("plain/a", run=run), production)
     intent = bytes.fromhex(answer.intent)
     await until(lambda: decisions.answer(node.core, intent).outcome == "execute")
@@ -170,20 +172,21 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -
         north = nodes[NORTH]
         answer = await asked(north, world, form("plain/a"))
         (output,) = answer.outputs
-        started = starts.start(north.core, StartForm(answer.intent, output.asset))
+        started = starts.start(north.core, StartRequest(answer.intent, output.asset))
         digest = sha256(b"x").hex()
-        with pytest.raises(Refused, match="cannot commit a version"):
+        with pytest.raises(RequestRefusedError, match="cannot commit a version"):
             materializations.actuate(
-                north.core, ActuationForm(answer.intent, started.start, output.asset, digest, 1, "text/csv")
+                north.core,
+                MaterializationRequest(answer.intent, started.start, output.asset, digest, 1, "text/csv"),
             )
-        ended = DiscardForm(
+        ended = DiscardRequest(
             answer.intent,
             started.start,
             output.asset,
             digest,
             1,
             "text/csv",
-            [TermForm("dry_run")],
+            [CodedReason("dry_run")],
             passed=True,
         )
         said = materializations.discard(north.core, ended)
@@ -231,7 +234,7 @@ async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other
         assert [cause.code for cause in below.ways[1].causes] == ["input_without_lineage"]
         intent: Any = north.core.holdings.get(bytes.fromhex(below.intent))
         assert intent.body.classes[0].inputs == (apart,)
-        with pytest.raises(Refused, match="no materialization record for"):
+        with pytest.raises(RequestRefusedError, match="no materialization record for"):
             await asked(north, world, form("plain/c", "plain/nothing"))
 
 
@@ -241,7 +244,7 @@ async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump_cl
     async with running(world) as nodes:
         north = nodes[NORTH]
         apart = await made(north, await asked(north, world, form("plain/a")))
-        failed = VerificationForm(apart.hex(), "failed")
+        failed = VerificationRequest(apart.hex(), "failed")
         await north.service.call(lambda: verifications.verify_version(north.core, failed))
         await until(lambda: [each.newest for each in own_wrong(north.core)] == [True])
         await staged(north, world, "2", b"x")
@@ -312,7 +315,7 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump_clock) -> No
 
 
 def test_rows_of_earlier_releases_are_read() -> None:
-    ways = [WayTried("staged", "confirm", chosen=True)]
+    ways = [ExecutionModePrediction("staged", "confirm", chosen=True)]
     listed = msgspec.json.encode(ways)
     assert decode_state(bytes(32) + listed) == IntentState(ways=ways)
     assert decode_state(b"t" * 32 + b'{"ways":%b}' % listed) == IntentState(b"t" * 32, ways, together=True)
@@ -321,10 +324,13 @@ def test_rows_of_earlier_releases_are_read() -> None:
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("ticket", [b"", bytes(31) + b"x", b"x" + bytes(31)])
 def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: bool) -> None:
-    causes = [TermForm("only_apart", {"n": 1}, "rule", "a sentence")] * (TERMS_KEPT_MAX + 1)
+    causes = [CodedReason("only_apart", {"n": 1}, "rule", "a sentence")] * (TERMS_KEPT_MAX + 1)
     for ways in (
         [],
-        [WayTried("dry_run", "refuse", causes=causes), WayTried("staged", "confirm", chosen=True)],
+        [
+            ExecutionModePrediction("dry_run", "refuse", causes=causes),
+            ExecutionModePrediction("staged", "confirm", chosen=True),
+        ],
     ):
         for declined in ({}, {SOUTH: "clock"}):
             kept = decode_state(IntentState(ticket, ways, together, declined).encoded())
@@ -353,7 +359,7 @@ def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: 
 )
 def test_the_choice_has_its_reason(outcomes: list[Any], reason: str) -> None:
     """Of these the last is the one that is taken."""
-    ways = [WayTried(way, each) for way, each in zip(WAYS, outcomes, strict=False)]
+    ways = [ExecutionModePrediction(way, each) for way, each in zip(WAYS, outcomes, strict=False)]
     ways[-1:] = [dataclasses.replace(each, chosen=True) for each in ways[-1:]]
     assert reason in way_sentence(ways)
     assert bool(reason) == bool(way_sentence(ways))
@@ -396,7 +402,7 @@ async def test_explaining_says_what_asking_would_choose(autojump_clock) -> None:
 async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump_clock) -> None:
     world = world_of("dry_run", "isolated")
     core = still(world, NORTH)
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(RequestRefusedError) as caught:
         decisions.submit(core, form("plain/a", isolates=False), defaults(world, NORTH))
     assert caught.value.code == "way_not_possible"
     assert "dry_run, isolated" in caught.value.message
@@ -440,7 +446,9 @@ OUTCOMES: st.SearchStrategy[Any] = st.sampled_from(["execute", "restrict", "conf
 @given(st.lists(st.sampled_from(WAYS), min_size=1, unique=True), st.data())
 def test_the_choice_is_the_least_harmful_that_goes(ways: list[Any], data: st.DataObject) -> None:
     ordered = least_harmful_first(ways)
-    outcomes: dict[Any, WayTried] = {way: WayTried(way, data.draw(OUTCOMES)) for way in ordered}
+    outcomes: dict[Any, ExecutionModePrediction] = {
+        way: ExecutionModePrediction(way, data.draw(OUTCOMES)) for way in ordered
+    }
     chosen = _choice(ordered, outcomes)
     goes = [way for way in ordered if outcomes[way].outcome in ("execute", "restrict")]
     waits = [way for way in ordered if outcomes[way].outcome == "confirm"]

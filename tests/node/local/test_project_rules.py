@@ -7,13 +7,13 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from comity.gossip.no_peers import NoPeers
+from comity.gossip.no_peers import NullTransport
 from comity.node.client import NodeClient
 from comity.node.client.local_node import OUTSIDE, LocalNode
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.local_node.project_rules import bring_into_force
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.run import read_home_contents, run_node
 from comity.protocol.errors import ConfigError
 from houses import short_folder
@@ -49,9 +49,9 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalNode]:
 
 def test_the_rules_name_the_organization_and_cover_nothing_outside(node: LocalNode) -> None:
     bring_into_force(node)
-    config = read_config(Home(node.home).config)
+    config = read_config(NodeDirectory(node.home).config)
     assert (config.member, config.purpose) == ("clinic.example", "survival_study")
-    (policy,) = read_coalition(Home(node.home).coalition).of_kind("policy")
+    (policy,) = read_coalition(NodeDirectory(node.home).coalition).of_kind("policy")
     assert b"clinic.example/**" in policy.body_bytes
     assert b"*/**" not in policy.body_bytes.replace(b"clinic.example/**", b"")
     assert OUTSIDE.encode() not in policy.body_bytes
@@ -59,15 +59,15 @@ def test_the_rules_name_the_organization_and_cover_nothing_outside(node: LocalNo
 
 def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: LocalNode) -> None:
     bring_into_force(node)
-    held = Home(node.home).coalition.read_bytes()
+    held = NodeDirectory(node.home).coalition.read_bytes()
     (node.rules / "policy.toml").write_text(POLICY.replace("data_class", "data_clas", 1))
     with pytest.raises(ConfigError, match=r"policy\.toml:4: .*did you mean data_class"):
         bring_into_force(node)
-    assert Home(node.home).coalition.read_bytes() == held
+    assert NodeDirectory(node.home).coalition.read_bytes() == held
     assert node.digest_in_force() != node.rules_digest()
     (node.rules / "policy.toml").write_text(POLICY.replace("health", "private"))
     bring_into_force(node)
-    assert len(read_coalition(Home(node.home).coalition).epochs) == 2
+    assert len(read_coalition(NodeDirectory(node.home).coalition).epochs) == 2
     assert node.digest_in_force() == node.rules_digest()
     (node.rules / "policy.toml").write_text(POLICY.replace("clinic", "other"))
     with pytest.raises(
@@ -79,13 +79,13 @@ def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: Lo
 @pytest.mark.slow
 async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
     bring_into_force(node)
-    contents, asked = read_home_contents(Home(node.home)), trio.Event()
+    contents, asked = read_home_contents(NodeDirectory(node.home)), trio.Event()
 
     async def run(task_status: trio.TaskStatus[None]) -> None:
         await run_node(
             contents,
             ready=lambda _: task_status.started(),
-            make_transport=lambda _house, _handler: NoPeers(),
+            make_transport=lambda _house, _handler: NullTransport(),
             stop=trio.Event(),
             idle_s=IDLE_S,
         )
@@ -94,7 +94,9 @@ async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             await nursery.start(run)
-            client = NodeClient(Home(node.home).socket, Home(node.home).token("reader").read_text().strip())
+            client = NodeClient(
+                NodeDirectory(node.home).socket, NodeDirectory(node.home).token("reader").read_text().strip()
+            )
             began, wait = trio.current_time(), Wait(20)
             while trio.current_time() < began + 2 * IDLE_S:
                 await wait.let_run()

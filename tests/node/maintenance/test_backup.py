@@ -22,7 +22,7 @@ import pytest
 from comity.node.maintenance import backup as backups
 from comity.node.node_dir.config import format_config, read_config, write_config
 from comity.node.node_dir.keystore import create_key, load_key
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.queries import Store
 from comity.protocol.errors import ConfigError, StoreError
 from command_line import comity
@@ -32,7 +32,7 @@ from world import NORTH, SOUTH
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[tuple[Home, Path]]:
+def made() -> Iterator[tuple[NodeDirectory, Path]]:
     """A home, and a backup of it."""
     with short_folder() as place:
         home = found(place, (NORTH, SOUTH))[NORTH]
@@ -42,7 +42,7 @@ def made() -> Iterator[tuple[Home, Path]]:
         yield home, place / "b.backup"
 
 
-def restored(file: Path, place: Path, home: Home, status: int = 0) -> Any:
+def restored(file: Path, place: Path, home: NodeDirectory, status: int = 0) -> Any:
     key = home.key("organization")
     return comity(
         "node", "restore", file, place / "new", "--organization-key", key, "--json", status=status
@@ -50,19 +50,19 @@ def restored(file: Path, place: Path, home: Home, status: int = 0) -> Any:
 
 
 @pytest.mark.slow
-def test_a_backup_makes_a_home_that_can_start(made: tuple[Home, Path], place: Path) -> None:
+def test_a_backup_makes_a_home_that_can_start(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home, file = made
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     restored(file, place, home)
     comity("config", "check", "--home", place / "new")
-    assert Home(place / "new").key("node").read_bytes() != home.key("node").read_bytes()
-    assert Home(place / "new").key("transport").read_bytes() == home.key("transport").read_bytes()
-    assert not Home(place / "new").key("organization").exists()
-    assert Home(place / "new").observed.read_bytes() == home.observed.read_bytes()
+    assert NodeDirectory(place / "new").key("node").read_bytes() != home.key("node").read_bytes()
+    assert NodeDirectory(place / "new").key("transport").read_bytes() == home.key("transport").read_bytes()
+    assert not NodeDirectory(place / "new").key("organization").exists()
+    assert NodeDirectory(place / "new").observed.read_bytes() == home.observed.read_bytes()
     assert [path.name for path in place.iterdir()] == ["new"]
 
 
-def test_no_key_that_signs_and_no_token_is_in_a_backup(made: tuple[Home, Path]) -> None:
+def test_no_key_that_signs_and_no_token_is_in_a_backup(made: tuple[NodeDirectory, Path]) -> None:
     home, file = made
     data = file.read_bytes()
     secrets = [home.key("node"), home.key("organization"), *home.tokens.iterdir()]
@@ -126,7 +126,7 @@ HOSTILE: dict[str, Callable[[list[Entry]], list[Entry]]] = {
 
 @pytest.mark.parametrize("how", HOSTILE)
 def test_what_was_not_made_so_is_refused_and_leaves_nothing(
-    made: tuple[Home, Path], place: Path, how: str
+    made: tuple[NodeDirectory, Path], place: Path, how: str
 ) -> None:
     home, file = made
     write(place / "hostile", HOSTILE[how](entries_of(file)))
@@ -137,7 +137,7 @@ def test_what_was_not_made_so_is_refused_and_leaves_nothing(
 
 @pytest.mark.parametrize("where", ["{}/elsewhere", "../elsewhere", "tokens/operator", "keys/node.next.pem"])
 def test_settings_of_a_backup_put_no_file_where_they_please(
-    made: tuple[Home, Path], place: Path, where: str
+    made: tuple[NodeDirectory, Path], place: Path, where: str
 ) -> None:
     """A key or a token that somebody knows already would be certified, or let in."""
     home, file = made
@@ -150,7 +150,7 @@ def test_settings_of_a_backup_put_no_file_where_they_please(
     )
     write(place / "hostile", entries)
     restored(place / "hostile", place, home)
-    new = Home(place / "new")
+    new = NodeDirectory(place / "new")
     assert {path.name for path in place.iterdir()} == {"hostile", "known.pem", "known.pub.json", "new"}
     assert load_key(new.key("node")).public != known
     assert new.token("operator").read_bytes() != data
@@ -166,14 +166,14 @@ def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) 
     # The first call lacks the key, and must not stand in the way of the second.
     comity("node", "restore", place / "b", place / "new", status=2)
     restored(place / "b", place, home)
-    assert copied_at(Home(place / "new"))
+    assert copied_at(NodeDirectory(place / "new"))
 
 
 @pytest.mark.slow
 def test_a_backup_has_the_indexes_and_can_always_be_restored(
-    made: tuple[Home, Path], place: Path, monkeypatch: pytest.MonkeyPatch
+    made: tuple[NodeDirectory, Path], place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home = Home(shutil.copytree(made[0].path, place / "home"))
+    home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
     index, data = home.subject_index(bytes(32)), bytes(backups.FILE_BYTES_MAX + 1)
     index.parent.mkdir()
     for path in (index.with_suffix(".part"), index.with_stem("a copy")):
@@ -187,7 +187,7 @@ def test_a_backup_has_the_indexes_and_can_always_be_restored(
         backups.write_backup(home, place / "b", force=True)
 
 
-def test_a_backup_that_was_cut_off_is_refused_wherever(made: tuple[Home, Path], place: Path) -> None:
+def test_a_backup_that_was_cut_off_is_refused_wherever(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home, file = made
     data = file.read_bytes()
     for size in (0, 100, 512, 4_096, len(data) // 2, len(data) - 12_000):
@@ -196,9 +196,9 @@ def test_a_backup_that_was_cut_off_is_refused_wherever(made: tuple[Home, Path], 
         assert not (place / "new").exists(), size
 
 
-def test_a_damaged_store_is_not_backed_up(made: tuple[Home, Path], place: Path) -> None:
+def test_a_damaged_store_is_not_backed_up(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home, _ = made
-    copy = Home(place / "copy")
+    copy = NodeDirectory(place / "copy")
     shutil.copytree(home.path, copy.path, copy_function=shutil.copy2)
     data = bytearray(copy.store.read_bytes())
     data[4_096:12_288] = b"\xff" * 8_192
@@ -208,7 +208,7 @@ def test_a_damaged_store_is_not_backed_up(made: tuple[Home, Path], place: Path) 
     assert [path.name for path in place.iterdir()] == ["copy"]
 
 
-def test_nothing_is_written_over(made: tuple[Home, Path], place: Path) -> None:
+def test_nothing_is_written_over(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home, file = made
     with pytest.raises(ConfigError, match="--force"):
         backups.write_backup(home, file)
@@ -220,7 +220,7 @@ def test_nothing_is_written_over(made: tuple[Home, Path], place: Path) -> None:
 
 
 def test_an_own_empty_folder_is_filled_without_writing_beside_it(
-    made: tuple[Home, Path], place: Path
+    made: tuple[NodeDirectory, Path], place: Path
 ) -> None:
     """The user of the service owns /var/lib/comity, and cannot write in /var/lib."""
     home, file = made
@@ -235,22 +235,29 @@ def test_an_own_empty_folder_is_filled_without_writing_beside_it(
     comity("config", "check", "--home", place / "new")
 
 
-def copied_at(home: Home) -> int:
+def copied_at(home: NodeDirectory) -> int:
     with closing(Store(home.store)) as store:
         return store.copied
 
 
 @pytest.mark.slow
-def test_a_restored_store_knows_that_it_is_a_copy(made: tuple[Home, Path], place: Path) -> None:
+def test_a_restored_store_knows_that_it_is_a_copy(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home, file = made
     before = int(time.time())
     restored(file, place, home)
     # It stays one, and remembers since when.
-    assert before <= copied_at(Home(place / "new")) == copied_at(Home(place / "new")) <= time.time()
+    assert (
+        before
+        <= copied_at(NodeDirectory(place / "new"))
+        == copied_at(NodeDirectory(place / "new"))
+        <= time.time()
+    )
     assert copied_at(home) == 0
 
 
-def test_a_store_that_other_programs_write_to_is_copied_whole(made: tuple[Home, Path], place: Path) -> None:
+def test_a_store_that_other_programs_write_to_is_copied_whole(
+    made: tuple[NodeDirectory, Path], place: Path
+) -> None:
     """A snapshot is of one moment, and holds up nobody: a writer is in the middle of something."""
     home, _ = made
     writer = sqlite3.connect(home.store, isolation_level=None)
@@ -265,13 +272,13 @@ def test_a_store_that_other_programs_write_to_is_copied_whole(made: tuple[Home, 
     assert sql(place / "new/store.sqlite3", "SELECT count(*) FROM facts WHERE name = 'half'") == [(0,)]
 
 
-def prepared(path: Path) -> Home:
-    home = Home(path)
+def prepared(path: Path) -> NodeDirectory:
+    home = NodeDirectory(path)
     home.create()
     return home
 
 
-def test_no_backup_takes_the_place_of_a_pipe(made: tuple[Home, Path], place: Path) -> None:
+def test_no_backup_takes_the_place_of_a_pipe(made: tuple[NodeDirectory, Path], place: Path) -> None:
     """As `/dev/stdout` is, where somebody sends it to another machine."""
     pipe = place / "pipe"
     os.mkfifo(pipe)
@@ -280,9 +287,9 @@ def test_no_backup_takes_the_place_of_a_pipe(made: tuple[Home, Path], place: Pat
     assert pipe.is_fifo()
 
 
-def test_an_error_names_the_file_that_is_wrong(made: tuple[Home, Path], place: Path) -> None:
+def test_an_error_names_the_file_that_is_wrong(made: tuple[NodeDirectory, Path], place: Path) -> None:
     """Not the backup, if a file of the home cannot be read, or a file of the new home cannot be written."""
-    home = Home(place / "home")
+    home = NodeDirectory(place / "home")
     shutil.copytree(made[0].path, home.path)
     write_config(home.config, replace(read_config(home.config), notify_secret_file="gone"), replace=True)
     said = comity("node", "backup", place / "b", "--home", home.path, status=2).errors
@@ -295,9 +302,9 @@ def test_an_error_names_the_file_that_is_wrong(made: tuple[Home, Path], place: P
 
 
 @pytest.mark.slow
-def test_a_backup_has_the_requests_of_agents(made: tuple[Home, Path], place: Path) -> None:
-    home = Home(shutil.copytree(made[0].path, place / "home"))
+def test_a_backup_has_the_requests_of_agents(made: tuple[NodeDirectory, Path], place: Path) -> None:
+    home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
     sql(home.agent_requests, "CREATE TABLE requests AS SELECT 'asked'")
     backups.write_backup(home, place / "b")
     restored(place / "b", place, home)
-    assert sql(Home(place / "new").agent_requests, "SELECT * FROM requests") == [("asked",)]
+    assert sql(NodeDirectory(place / "new").agent_requests, "SELECT * FROM requests") == [("asked",)]

@@ -20,15 +20,15 @@ from api_calls import equip, released, submit_record
 from audited import run
 from comity.node.api.http_server import open_socket
 from comity.node.client import NodeClient
-from comity.node.client.audit_mode_file import EVERYTHING, Observed
+from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.maintenance import doctor_machine, doctor_node_dir
 from comity.node.maintenance.doctor import examine
-from comity.node.maintenance.doctor_findings import CHECKS, DoctorFinding, Examination
+from comity.node.maintenance.doctor_findings import CHECKS, DoctorContext, DoctorFinding
 from comity.node.maintenance.doctor_node import epoch, quorum
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import NODE_KEY, Home, write_observed
+from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory, write_observed
 from comity.node.signing.credentials import sign_revocation
 from comity.node.signing.owner_records import owner_policy_record
 from comity.node.store.queries import Store
@@ -43,11 +43,11 @@ SOLO = (NORTH,)
 
 
 @pytest.fixture
-def home(place: Path) -> Home:
+def home(place: Path) -> NodeDirectory:
     return found(place, SOLO)[NORTH]
 
 
-def looked(home: Home, *, later: int = 0, **environment: str) -> list[DoctorFinding]:
+def looked(home: NodeDirectory, *, later: int = 0, **environment: str) -> list[DoctorFinding]:
     return examine(home, ManualClock(int(time.time()) + later), environment)
 
 
@@ -73,7 +73,7 @@ def contents(path: Path) -> dict[str, tuple[bytes, int, int]]:
 
 
 @pytest.mark.slow
-def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
+def test_a_sound_home_has_nothing_wrong(home: NodeDirectory) -> None:
     findings = looked(home)
     assert [finding for finding in findings if finding.verdict == "wrong"] == []
     assert [name for name in CHECKS if not of(findings, name)] == []
@@ -94,7 +94,7 @@ def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
     }
 
 
-def test_nothing_is_changed_by_looking(home: Home) -> None:
+def test_nothing_is_changed_by_looking(home: NodeDirectory) -> None:
     with_store = Store(home.store)
     with_store.put(read_coalition(home.coalition).epochs, durable=True)
     with_store.close()
@@ -106,10 +106,10 @@ def test_nothing_is_changed_by_looking(home: Home) -> None:
 
 
 @pytest.mark.slow
-def test_a_store_that_a_crash_left_open_is_not_touched(home: Home, place: Path) -> None:
+def test_a_store_that_a_crash_left_open_is_not_touched(home: NodeDirectory, place: Path) -> None:
     store = Store(home.store)
     store.put(read_coalition(home.coalition).epochs, durable=True)
-    crashed = Home(place / "crashed")
+    crashed = NodeDirectory(place / "crashed")
     shutil.copytree(home.path, crashed.path, symlinks=True)
     store.close()
     before = {p: p.read_bytes() for p in crashed.path.rglob("*") if p.is_file()}
@@ -120,7 +120,7 @@ def test_a_store_that_a_crash_left_open_is_not_touched(home: Home, place: Path) 
     assert {p: p.read_bytes() for p in crashed.path.rglob("*") if p.is_file()} == before
 
 
-def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: Home) -> None:
+def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: NodeDirectory) -> None:
     """As a kill or a full disk leaves it while the log goes into the file. The command would move it away."""
     Store(home.store).close()
     before = home.store.read_bytes()
@@ -141,7 +141,7 @@ def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: Home) -> No
 
 
 def test_a_home_that_is_not_there(place: Path) -> None:
-    findings = looked(Home(place / "nowhere"))
+    findings = looked(NodeDirectory(place / "nowhere"))
     assert the(findings, "home").verdict == "wrong"
     assert the(findings, "home").command.startswith("comity node init")
     assert "specify it with --home" in the(findings, "home").sentence
@@ -156,19 +156,19 @@ def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
     assert the(findings, "certificate").verdict == "not tried"
 
 
-def without_certificate(home: Home) -> None:
+def without_certificate(home: NodeDirectory) -> None:
     file = read_coalition(home.coalition)
     records = tuple(record for record in file.records if record.header.kind != "node_certificate")
     write_coalition(home.coalition, replace(file, records=records))
 
 
-def with_foreign_card(home: Home) -> None:
+def with_foreign_card(home: NodeDirectory) -> None:
     other = make_member(home.path.parent, SOUTH)
     shutil.copy(other.card, home.card)
 
 
-def with_foreign_key(name: str) -> Callable[[Home], None]:
-    def plant(home: Home) -> None:
+def with_foreign_key(name: str) -> Callable[[NodeDirectory], None]:
+    def plant(home: NodeDirectory) -> None:
         other = make_member(home.path.parent, SOUTH)
         for path in home.keys.glob(f"{name}.*"):
             shutil.copy(other.keys / path.name, path)
@@ -176,29 +176,29 @@ def with_foreign_key(name: str) -> Callable[[Home], None]:
     return plant
 
 
-def with_store(home: Home, data: bytes, mode: int = 0o600) -> None:
+def with_store(home: NodeDirectory, data: bytes, mode: int = 0o600) -> None:
     home.store.write_bytes(data)
     home.store.chmod(mode)
 
 
-def with_schema(home: Home, schema: str) -> None:
+def with_schema(home: NodeDirectory, schema: str) -> None:
     Store(home.store).close()
     sql(home.store, "UPDATE facts SET value = ? WHERE name = 'schema'", schema)
 
 
-def with_a_damaged_page(home: Home) -> None:
+def with_a_damaged_page(home: NodeDirectory) -> None:
     """Not the first one, from which a store says what it is."""
     Store(home.store).close()
     data = home.store.read_bytes()
     home.store.write_bytes(data[:-4_096] + b"x" * 4_096)
 
 
-def with_another_database(home: Home) -> None:
+def with_another_database(home: NodeDirectory) -> None:
     sql(home.store, "CREATE TABLE other (x)")
     home.store.chmod(0o600)
 
 
-def with_changed_record(home: Home) -> None:
+def with_changed_record(home: NodeDirectory) -> None:
     lines = home.coalition.read_text().splitlines(keepends=True)
     index = max(range(len(lines)), key=lambda i: len(lines[i]))
     half = len(lines[index]) // 2
@@ -207,7 +207,7 @@ def with_changed_record(home: Home) -> None:
     home.coalition.write_text("".join(lines))
 
 
-FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
+FAULTS: list[tuple[str, Callable[[NodeDirectory], object], str, str]] = [
     ("home", lambda home: home.path.chmod(0o755), "is accessible to other users", "chmod -R go="),
     ("home", lambda home: home.tokens.rename(home.path / "t"), "No such file", "mkdir -m 700 "),
     ("home", lambda home: home.keys.rename(home.path / "k"), "No such file", "comity node restore BACKUP"),
@@ -260,7 +260,7 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("check", "plant", "sentence", "command"), FAULTS)
 def test_a_planted_fault_is_found(
-    home: Home, check: str, plant: Callable[[Home], object], sentence: str, command: str
+    home: NodeDirectory, check: str, plant: Callable[[NodeDirectory], object], sentence: str, command: str
 ) -> None:
     plant(home)
     findings = looked(home)
@@ -275,7 +275,7 @@ def test_a_planted_fault_is_found(
             assert problem_of(other.command) == ""
 
 
-def test_a_member_that_left_is_told(home: Home) -> None:
+def test_a_member_that_left_is_told(home: NodeDirectory) -> None:
     config = read_config(home.config)
     write_config(home.config, replace(config, member=SOUTH, node=f"spiffe://{SOUTH}/node/n1"), replace=True)
     finding = the(looked(home), "membership")
@@ -284,7 +284,7 @@ def test_a_member_that_left_is_told(home: Home) -> None:
 
 
 @pytest.mark.slow
-def test_a_certificate_that_ends_soon(home: Home) -> None:
+def test_a_certificate_that_ends_soon(home: NodeDirectory) -> None:
     later = 365 * DAY_S - 10 * DAY_S
     soon, after = (
         the(looked(home, later=later), "certificate"),
@@ -295,18 +295,18 @@ def test_a_certificate_that_ends_soon(home: Home) -> None:
     assert all(each.command.startswith("comity renew --home ") for each in (soon, after))
 
 
-def test_a_clock_before_the_first_epoch(home: Home) -> None:
+def test_a_clock_before_the_first_epoch(home: NodeDirectory) -> None:
     finding = the(looked(home, later=-2 * DAY_S), "clock")
     assert finding.verdict == "wrong"
     assert "before epoch 0 was signed" in finding.sentence
 
 
-def test_a_release_whose_engine_is_not_accepted(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_release_whose_engine_is_not_accepted(home: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor_node_dir, "ENGINES", {bytes(32): Edition.SECOND})
     assert the(looked(home), "engine").verdict == "wrong"
 
 
-def test_packages_that_are_missing_or_others(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_packages_that_are_missing_or_others(home: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
     versions: dict[str, str | None] = {"libp2p": "0.9.0", "cedarpy": "4.13.0", "hypercorn": None}
     real = doctor_machine._version
     monkeypatch.setattr(doctor_machine, "_version", lambda name: versions.get(name, real(name)))
@@ -323,14 +323,14 @@ def test_packages_that_are_missing_or_others(home: Home, monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_variables_that_change_how_connections_send(home: Home) -> None:
+def test_variables_that_change_how_connections_send(home: NodeDirectory) -> None:
     assert the(looked(home, PY_YAMUX_RELEASE_ON_READ="0"), "environment").verdict == "ok"
     finding = the(looked(home, PY_YAMUX_BATCH_THRESHOLD_DIV="8"), "environment")
     assert (finding.verdict, finding.command) == ("warning", "unset PY_YAMUX_BATCH_THRESHOLD_DIV")
 
 
 @pytest.mark.slow
-def test_a_disk_without_room(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_disk_without_room(home: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
     free = shutil.disk_usage(home.path).free
     monkeypatch.setattr(doctor_machine, "FREE_BYTES_WARN", free * 2)
     assert the(looked(home), "disk").verdict == "warning"
@@ -339,7 +339,7 @@ def test_a_disk_without_room(home: Home, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.slow
-def test_a_port_that_another_program_has(home: Home) -> None:
+def test_a_port_that_another_program_has(home: NodeDirectory) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         listen = f"/ip4/127.0.0.1/tcp/{port}"
@@ -358,7 +358,9 @@ def test_a_port_that_another_program_has(home: Home) -> None:
 @pytest.mark.parametrize(
     ("setting", "named"), [("metrics_listen", "`metrics_listen`"), ("page_listen", "under [page]")]
 )
-def test_another_port_without_which_the_node_does_not_start(home: Home, setting: str, named: str) -> None:
+def test_another_port_without_which_the_node_does_not_start(
+    home: NodeDirectory, setting: str, named: str
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         changed = replace(read_config(home.config), **{setting: f"127.0.0.1:{server.getsockname()[1]}"})
         write_config(home.config, changed, replace=True)
@@ -370,7 +372,7 @@ def test_another_port_without_which_the_node_does_not_start(home: Home, setting:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", ["notify_secret_file", "openlineage_token_file"])
-def test_a_secret_without_which_the_node_does_not_start(home: Home, setting: str) -> None:
+def test_a_secret_without_which_the_node_does_not_start(home: NodeDirectory, setting: str) -> None:
     write_config(home.config, replace(read_config(home.config), **{setting: "secret"}), replace=True)
     assert the(looked(home), "tokens").verdict == "wrong"
     (home.path / "secret").touch(0o600)
@@ -388,21 +390,21 @@ def test_policies_that_name_nobody(place: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_organization_key_in_the_home_is_warned_of(home: Home) -> None:
+def test_an_organization_key_in_the_home_is_warned_of(home: NodeDirectory) -> None:
     assert the(looked(home), "organization_key").verdict == "warning"
     home.key("organization").rename(home.path.parent / "organization.pem")
     assert the(looked(home), "organization_key").verdict == "ok"
 
 
-def test_assets_for_which_no_policy_is_enforced_are_named(home: Home) -> None:
-    write_observed(home, Observed((EVERYTHING,)))
+def test_assets_for_which_no_policy_is_enforced_are_named(home: NodeDirectory) -> None:
+    write_observed(home, AuditModePatterns((EVERYTHING,)))
     found = the(looked(home), "observation")
     assert (found.verdict, found.command) == ("warning", "comity audit-mode report")
     assert "*/**" in found.sentence
 
 
 @pytest.mark.slow
-def test_a_closed_store_of_another_epoch_than_the_file(home: Home) -> None:
+def test_a_closed_store_of_another_epoch_than_the_file(home: NodeDirectory) -> None:
     store = Store(home.store)
     store.put(read_coalition(home.coalition).epochs, durable=True)
     store.close()
@@ -413,7 +415,7 @@ def test_a_closed_store_of_another_epoch_than_the_file(home: Home) -> None:
 
 
 @pytest.mark.slow
-def test_a_socket_that_does_not_answer_as_a_node(home: Home) -> None:
+def test_a_socket_that_does_not_answer_as_a_node(home: NodeDirectory) -> None:
     listener = open_socket(home.socket)
     listener.close()
     finding = the(looked(home), "node")
@@ -436,11 +438,11 @@ def answers(**changes: Any) -> dict[str, Any]:
     return {"status": status | changes, "coalition": {"epoch_id": ""}, "waiting": []}
 
 
-def test_a_node_of_another_epoch_or_coalition(home: Home) -> None:
+def test_a_node_of_another_epoch_or_coalition(home: NodeDirectory) -> None:
     file = read_coalition(home.coalition)
     assert file.coalition is not None
     here = file.coalition.hex()
-    told = Examination(home, SystemClock(), {}, file=file, answers=answers(coalition="ab" * 32))
+    told = DoctorContext(home, SystemClock(), {}, file=file, answers=answers(coalition="ab" * 32))
     assert next(iter(epoch(told))).verdict == "wrong"
     told.answers = answers(coalition=here, epoch=1)
     assert next(iter(epoch(told))).verdict == "warning"
@@ -456,11 +458,13 @@ def test_a_node_of_another_epoch_or_coalition(home: Home) -> None:
     assert "is not a member" in next(iter(quorum(told))).sentence
 
 
-def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(home: Home, place: Path) -> None:
+def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(
+    home: NodeDirectory, place: Path
+) -> None:
     """What mends it is run as it is printed: it does that, in that folder, and nothing else."""
     named = place / "a b; touch $(basename owned)"
     home.path.rename(named)
-    moved = Home(named)
+    moved = NodeDirectory(named)
     moved.key(NODE_KEY).chmod(0o644)
     finding = the(looked(moved), "keys")
     assert finding.command.startswith("chmod 600 ")
@@ -469,9 +473,9 @@ def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(home: H
     assert [each.name for each in place.iterdir() if "owned" in each.name] == [named.name]
 
 
-def test_members_that_decline_because_of_the_clock(home: Home) -> None:
+def test_members_that_decline_because_of_the_clock(home: NodeDirectory) -> None:
     now = int(time.time())
-    told = Examination(home, ManualClock(now), {}, answers=answers(now=now))
+    told = DoctorContext(home, ManualClock(now), {}, answers=answers(now=now))
     assert next(iter(doctor_machine.clock(told))).verdict == "ok"
     told.answers["waiting"] = [{"votes": {SOUTH: "clock", NORTH: "execute"}}]
     finding = next(iter(doctor_machine.clock(told)))
@@ -481,19 +485,19 @@ def test_members_that_decline_because_of_the_clock(home: Home) -> None:
 
 
 @pytest.mark.parametrize(("said", "verdict"), [(-6, "wrong"), (0, "ok"), (30, "ok"), (36, "wrong")])
-def test_a_slow_answer_is_no_wrong_clock(home: Home, said: int, verdict: str) -> None:
+def test_a_slow_answer_is_no_wrong_clock(home: NodeDirectory, said: int, verdict: str) -> None:
     """The node looked at its clock at some moment of the 30 seconds."""
     now = int(time.time())
-    told = Examination(
+    told = DoctorContext(
         home, ManualClock(now + 30), {}, answers=answers(now=now + said), asked=(now, now + 30)
     )
     assert next(iter(doctor_machine.clock(told))).verdict == verdict
 
 
-def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: Home) -> None:
+def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: NodeDirectory) -> None:
     """Its port is in use, and its store is half written: that is as it should be."""
     with_store(home, b"half of a page")
-    told = Examination(home, SystemClock(), {}, config=read_config(home.config), is_up=True)
+    told = DoctorContext(home, SystemClock(), {}, config=read_config(home.config), is_up=True)
     with socket.create_server(("127.0.0.1", int(read_config(home.config).listen.rpartition("/")[2]))):
         findings = [*doctor_machine.port(told), *doctor_machine.store(told), *epoch(told)]
     assert {finding.verdict for finding in findings} <= {"ok", "not tried"}
@@ -599,7 +603,7 @@ async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None
 
 def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeypatch) -> None:
     monkeypatch.chdir(place)
-    home = Home(place / "node")
+    home = NodeDirectory(place / "node")
     comity("init", NORTH, "--home", home.path, "--listen", "127.0.0.1:0")
     assert the(looked(home), "policies").verdict == "ok"
     with (place / "comity/policy.cedar").open("a") as rules:
@@ -609,13 +613,13 @@ def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeyp
     assert "\nrequire_published_rules = true" in home.config.read_text()
 
 
-def test_a_damaged_ballot_key_is_named(home: Home) -> None:
+def test_a_damaged_ballot_key_is_named(home: NodeDirectory) -> None:
     home.key("ballot-1").touch(0o600)
     assert the(looked(home), "keys").command.startswith(f"mv {home.key('ballot-1')} ")
 
 
 def test_folders_that_cannot_be_read_are_quoted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    examined = Examination(Home(place / "a b"), SystemClock(), {})
+    examined = DoctorContext(NodeDirectory(place / "a b"), SystemClock(), {})
     findings = doctor_machine.disk(examined)
     examined.home.path.mkdir()
     monkeypatch.setattr(os, "access", lambda *_: False)

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from comity.node.clock import SystemClock
-from comity.node.maintenance.doctor_findings import Examination
+from comity.node.maintenance.doctor_findings import DoctorContext
 from comity.node.maintenance.doctor_web_ui import page
 from comity.node.node_dir.config import Config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from proxies import proxy, secure, serving, through
 from world import NORTH
 
@@ -27,7 +27,7 @@ NOT_NAMED = {
 
 def finding(place: Path, **settings: str) -> tuple[str, str]:
     config = Config(member=NORTH, node=f"spiffe://{NORTH}/node/n1", **settings)
-    examined = Examination(Home(place), SystemClock(), {}, config=config, answers={"status": {}})
+    examined = DoctorContext(NodeDirectory(place), SystemClock(), {}, config=config, answers={"status": {}})
     (found,) = page(examined)
     return found.verdict, found.sentence
 

@@ -9,21 +9,23 @@ import pytest
 
 from api_calls import SOLO
 from comity.node.client import NodeClient
-from comity.node.client.governance_schemas import DecisionTrialAnswer, OutdatedAsset
+from comity.node.client.governance_schemas import DecisionTrialResponse, OutdatedAsset
 from comity.node.clock import SystemClock
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.maintenance import doctor_node
-from comity.node.maintenance.doctor_findings import Examination
+from comity.node.maintenance.doctor_findings import DoctorContext
 from houses import found
 from world import NORTH, SOUTH
 
 
 def test_outdated_assets_are_named_with_what_to_do(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = DecisionTrialAnswer(0, outdated=[OutdatedAsset(f"{NORTH}/visits", ["name"], [SOUTH], "dagster")])
+    answer = DecisionTrialResponse(
+        0, outdated=[OutdatedAsset(f"{NORTH}/visits", ["name"], [SOUTH], "dagster")]
+    )
     node = SimpleNamespace(try_decisions=lambda _: answer, within=lambda _: node)
     monkeypatch.setattr(NodeClient, "of_home", lambda *_: node)
     home = found(place, SOLO)[NORTH]
-    told = Examination(home, SystemClock(), {}, file=read_coalition(home.coalition), answers={"status": {}})
+    told = DoctorContext(home, SystemClock(), {}, file=read_coalition(home.coalition), answers={"status": {}})
     assert doctor_node.outdated in doctor_node.CHECKS
     made, copied = doctor_node.outdated(told)
     assert "contains columns that the active policy withholds: name" in made.sentence

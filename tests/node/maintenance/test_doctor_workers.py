@@ -18,11 +18,11 @@ from api_calls import SOLO
 from comity.node.clock import SystemClock
 from comity.node.maintenance.config_check import check_home
 from comity.node.maintenance.doctor import examine
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination
+from comity.node.maintenance.doctor_findings import DoctorContext, DoctorFinding
 from comity.node.maintenance.doctor_workers import PROCESSES, separation, workers
 from comity.node.node_dir.address import host_and_port
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_certificates import server_files
 from comity.node.node_dir.worker_tokens import issue, list_tokens
 from comity.protocol.errors import ConfigError
@@ -35,22 +35,22 @@ DAY_S = 86_400
 
 
 @pytest.fixture
-def home(place: Path) -> Home:
+def home(place: Path) -> NodeDirectory:
     home = found(place, SOLO)[NORTH]
     settle(home, workers_listen=f"127.0.0.1:{free_ports(1)[0]}", workers_names=("localhost",))
     return home
 
 
-def settle(home: Home, **settings: Any) -> None:
+def settle(home: NodeDirectory, **settings: Any) -> None:
     write_config(home.config, replace(read_config(home.config), **settings), replace=True)
 
 
-def looked(home: Home) -> dict[str, DoctorFinding]:
-    examined = Examination(home, SystemClock(), {}, entered=True, config=read_config(home.config))
+def looked(home: NodeDirectory) -> dict[str, DoctorFinding]:
+    examined = DoctorContext(home, SystemClock(), {}, entered=True, config=read_config(home.config))
     return {finding.about: finding for finding in workers(examined)}
 
 
-def test_what_ends_or_does_not_fit_is_named(home: Home) -> None:
+def test_what_ends_or_does_not_fit_is_named(home: NodeDirectory) -> None:
     assert looked(home)[""].verdict == "ok"
     now = int(time.time())
     issue(home, "soon", ("*/**",), "production", now - 30 * DAY_S, now + DAY_S)
@@ -70,7 +70,7 @@ def test_what_ends_or_does_not_fit_is_named(home: Home) -> None:
     assert looked(home)["port"].verdict == "wrong"
 
 
-def test_a_certificate_of_the_organization_is_checked(home: Home) -> None:
+def test_a_certificate_of_the_organization_is_checked(home: NodeDirectory) -> None:
     certificate, key = server_files(home, read_config(home.config), int(time.time()))
     own = {"workers_certificate_file": str(certificate), "workers_key_file": str(key)}
     with pytest.raises(ConfigError, match="must be set together"):
@@ -98,16 +98,16 @@ def dagster() -> Iterator[int]:
 
 @pytest.mark.skipif(not (PROCESSES / "self").exists(), reason="it needs /proc")
 def test_dagster_as_the_nodes_user_is_a_warning(
-    home: Home, dagster: int, monkeypatch: pytest.MonkeyPatch
+    home: NodeDirectory, dagster: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.maintenance.doctor_workers.SHOWN_MAX", 1_000)
-    (finding,) = separation(Examination(home, SystemClock(), {}, entered=True))
+    (finding,) = separation(DoctorContext(home, SystemClock(), {}, entered=True))
     assert finding.verdict == "warning"
     assert str(dagster) in finding.sentence
     assert os.getuid() == home.path.stat().st_uid
 
 
-def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: Home) -> None:
+def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: NodeDirectory) -> None:
     said = comity("worker", "issue", "etl", "--asset", "**", "--home", home.path).output
     names = [line.split("=")[0] for line in said.splitlines()]
     assert names[1:-1] == ["COMITY_NODE", "COMITY_TOKEN", "COMITY_CA"]
@@ -120,7 +120,7 @@ def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: Home) -> N
         )
 
 
-def test_a_token_with_invalid_utf8_is_damaged(home: Home) -> None:
+def test_a_token_with_invalid_utf8_is_damaged(home: NodeDirectory) -> None:
     issue(home, "etl", (), "production", 1, 2)
     home.worker("etl").write_bytes(b'{"name": "\xff"}')
     with pytest.raises(ConfigError, match="Delete it"):

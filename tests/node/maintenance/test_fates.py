@@ -19,7 +19,7 @@ import warehouse_clinic
 from agents import agent, serving
 from comity.node.clock import SystemClock
 from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
-from comity.node.node_dir.node_directory import Home, SubPath
+from comity.node.node_dir.node_directory import NodeDirectory, SubPath
 from comity.node.offline_signing import stopped_node
 from comity.node.retention_rules import FILES, TABLES, fate_of
 from comity.node.store.queries import Store
@@ -155,9 +155,15 @@ def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) ->
         "logs",
         "proposals",
     )
-    named = [name for name, value in vars(Home).items() if isinstance(value, SubPath) and name not in folders]
+    named = [
+        name
+        for name, value in vars(NodeDirectory).items()
+        if isinstance(value, SubPath) and name not in folders
+    ]
     names = {
-        getattr(home, name).as_posix() for name in named for home in (Home(Path()), Home(Path(), "0" * 32))
+        getattr(home, name).as_posix()
+        for name in named
+        for home in (NodeDirectory(Path()), NodeDirectory(Path(), "0" * 32))
     }
     for name in names | files_in(used.home).keys():
         fates = [file for file in FILES if any(re.fullmatch(pattern, name) for pattern in file.names)]
@@ -206,14 +212,14 @@ def test_a_backup_and_its_restore(used: Used, place: Path) -> None:
             assert (name, name in after.files) == (name, fate.restore == "changes")
     assert not any(after.files.get(name) == data for name, data in before.files.items() if "tokens/r" in name)
     assert [name for name in tables if TABLES[name].restore == "returns"] == []
-    with closing(Store(Home(restored).store)) as store:
+    with closing(Store(NodeDirectory(restored).store)) as store:
         assert store.copied
 
 
 def test_a_pruning(used: Used, place: Path) -> None:
     home = used.copy(place)
     before = Contents.of(home)
-    for coalition in Home(home).coalitions():
+    for coalition in NodeDirectory(home).coalitions():
         with open_store(coalition.store) as store:
             carry_out(store, plan(store, SystemClock().now() + 60), bool)
     changed = before.check(Contents.of(home), "pruning")
@@ -224,7 +230,7 @@ def test_a_new_key(used: Used, place: Path) -> None:
     home = used.copy(place)
     before = Contents.of(home)
     command_line.comity("key", "renew", "--home", home)
-    with stopped_node(Home(home)):
+    with stopped_node(NodeDirectory(home)):
         pass
     changed = before.check(Contents.of(home), "new_key")
     assert {"keys/node.pem", "card.toml", "coalition.toml"} < changed
@@ -232,7 +238,7 @@ def test_a_new_key(used: Used, place: Path) -> None:
 
 def test_no_backup_is_made_that_would_forget_a_coalition(used: Used, place: Path) -> None:
     home = used.copy(place)
-    Home(home).coalitions()[1].coalition.unlink()
+    NodeDirectory(home).coalitions()[1].coalition.unlink()
     refused = command_line.comity("node", "backup", place / "backup", "--home", home, status=2)
     assert ("would lose that coalition's rules" in refused.errors, (place / "backup").exists()) == (
         True,
@@ -243,7 +249,7 @@ def test_no_backup_is_made_that_would_forget_a_coalition(used: Used, place: Path
 def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, place: Path) -> None:
     home, earlier = used.copy(place), place / "backup"
     earlier.write_text("sound")
-    Home(home).coalition.write_text("[")
+    NodeDirectory(home).coalition.write_text("[")
     refused = command_line.comity("node", "backup", earlier, "--force", "--home", home, status=2)
     assert ("is corrupted" in refused.errors, earlier.read_text()) == (True, "sound")
 

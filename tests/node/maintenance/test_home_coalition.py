@@ -21,7 +21,7 @@ from comity.node.maintenance.coalition_file_sync import (
     continued,
     keep_coalition,
 )
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import DEADLINE_S, card_of, found, hand_of, inhabited, make_member, sign
@@ -32,7 +32,7 @@ UNI = "uni.example"
 NOW = int(time.time())
 
 
-def grown(homes: dict[str, Home], newcomer: Home) -> CoalitionFile:
+def grown(homes: dict[str, NodeDirectory], newcomer: NodeDirectory) -> CoalitionFile:
     """The next epoch with one more member, signed by all."""
     held = read_coalition(homes[NORTH].coalition)
     author = hand_of(homes[NORTH]).organization(None, held.coalition)

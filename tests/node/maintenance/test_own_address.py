@@ -10,7 +10,7 @@ import pytest
 from comity.node.coalition.cards import read_card
 from comity.node.maintenance.own_address import listen_for, set_address
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from houses import short_folder
 from ports import free_ports
@@ -18,13 +18,13 @@ from world import NORTH
 
 
 @pytest.fixture
-def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
+def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[NodeDirectory]:
     with short_folder() as place:
         monkeypatch.chdir(place)
-        yield Home(place / "h")
+        yield NodeDirectory(place / "h")
 
 
-def kept(home: Home) -> tuple[str, tuple[str, ...]]:
+def kept(home: NodeDirectory) -> tuple[str, tuple[str, ...]]:
     return read_config(home.config).listen, read_card(home.card).addresses
 
 
@@ -42,18 +42,18 @@ def test_a_node_listens_where_its_address_needs_it(given: list[str], listen: str
     assert listen_for(given) == listen
 
 
-def test_init_keeps_the_address(home: Home) -> None:
+def test_init_keeps_the_address(home: NodeDirectory) -> None:
     comity("init", NORTH, "--home", home.path, "--address", "node.example:4001")
     assert kept(home) == ("/ip4/0.0.0.0/tcp/4001", ("/dns/node.example/tcp/4001",))
 
 
-def test_a_node_that_only_dials_out_has_no_port(home: Home) -> None:
+def test_a_node_that_only_dials_out_has_no_port(home: NodeDirectory) -> None:
     comity("node", "init", "--member", NORTH, "--address", "none", home.path)
     assert kept(home) == ("", ())
     assert "opens no port" in comity("node", "doctor", "--home", home.path, status=1).output
 
 
-def test_a_new_address_keeps_the_comments(home: Home) -> None:
+def test_a_new_address_keeps_the_comments(home: NodeDirectory) -> None:
     comity("node", "init", "--member", NORTH, home.path)
     old = '"/ip4/127.0.0.1/tcp/4001"'
     home.config.write_text(home.config.read_text().replace(old, f"{old} # ticket 7"))
@@ -66,7 +66,7 @@ def test_a_new_address_keeps_the_comments(home: Home) -> None:
     assert kept(home) == ("", ())
 
 
-def test_a_mistake_changes_nothing(home: Home) -> None:
+def test_a_mistake_changes_nothing(home: NodeDirectory) -> None:
     comity("node", "init", "--member", NORTH, home.path)
     before = kept(home)
     with socket.create_server(("127.0.0.1", 0)) as taken:

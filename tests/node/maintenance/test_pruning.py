@@ -13,11 +13,11 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.state_machines.releases import release
 from comity.node.core.core import CoalitionCore
-from comity.node.maintenance.pruning_plan import Plan, carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import PruningPlan, carry_out, open_store, plan
 from comity.node.store.queries import Store
 from comity.node.store.snapshot import require_sound
 from comity.node.views.uses import Period, uses
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.serialization.envelope import SignedRecord
 from command_line import comity
 from houses import found
@@ -53,9 +53,9 @@ class Past:
         versions: list[SignedRecord] = []
         for generation in range(1, VERSIONS + 1):
             before = versions[-1].id if versions else None
-            group = ItemClass(
+            group = PartitionGroup(
                 asset=f"{NORTH}/{asset}",
-                items=(Item(generation=generation, previous=before),),
+                items=(OutputPartition(generation=generation, previous=before),),
                 inputs=(before,) if before is not None and reads else (),
                 reversible=True,
             )
@@ -68,11 +68,11 @@ class Past:
         kept = (*self.chained, *self.fresh[-2:])
         return [export_bundle((made.id,), core.holdings).encoded() for made in kept]
 
-    def plan(self, before: int = ALL) -> Plan:
+    def plan(self, before: int = ALL) -> PruningPlan:
         with open_store(self.file) as store:
             return plan(store, before)
 
-    def prune(self) -> Plan:
+    def prune(self) -> PruningPlan:
         with open_store(self.file) as store:
             planned = plan(store, ALL)
             assert carry_out(store, planned, self.signed.append)
@@ -88,8 +88,10 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
     north, source, versions = past.world[NORTH], past.fresh[0], list[SignedRecord]()
     for generation in range(1, VERSIONS + 1):
         before = versions[-1].id if versions else None
-        items = (Item(generation=generation, previous=before),)
-        group = ItemClass(asset=f"{NORTH}/plain/reader", items=items, inputs=(source.id,), reversible=True)
+        items = (OutputPartition(generation=generation, previous=before),)
+        group = PartitionGroup(
+            asset=f"{NORTH}/plain/reader", items=items, inputs=(source.id,), reversible=True
+        )
         intent = north.intent(groups=(group,), run=f"reader-{generation}")
         versions.append(north.actuate(permit_of(past.world, intent)))
     with closing(Store(past.file)) as store:

@@ -16,13 +16,13 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.state_machines.node_certificates import nodes_of_members
-from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.epoch_signing import certify
 from comity.node.maintenance.lost_keys import replace_key
 from comity.node.node_dir.keystore import create_key, load_key, load_public
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.run import read_home_contents
 from comity.node.signing.context import credential_body, now
 from comity.node.store.queries import Store
@@ -37,21 +37,21 @@ from world import FOUR, NORTH, SOUTH
 
 
 @pytest.fixture
-def homes(place: Path) -> dict[str, Home]:
+def homes(place: Path) -> dict[str, NodeDirectory]:
     return found(place, (NORTH, SOUTH))
 
 
 @pytest.fixture
-def north(homes: dict[str, Home]) -> Home:
+def north(homes: dict[str, NodeDirectory]) -> NodeDirectory:
     return homes[NORTH]
 
 
-def keep(home: Home, records: Iterable[SignedRecord]) -> None:
+def keep(home: NodeDirectory, records: Iterable[SignedRecord]) -> None:
     with closing(Store(home.store)) as store:
         store.put(records)
 
 
-def credential(home: Home, subject: str, key: PublicKey, *assets: str) -> SignedRecord:
+def credential(home: NodeDirectory, subject: str, key: PublicKey, *assets: str) -> SignedRecord:
     """What the organization's key of a home issues; the node has it in its store."""
     hand = hand_of(home)
     body = Credential(
@@ -72,7 +72,7 @@ def credential(home: Home, subject: str, key: PublicKey, *assets: str) -> Signed
     return record
 
 
-def rekeyed(homes: dict[str, Home], *joining: str) -> Path:
+def rekeyed(homes: dict[str, NodeDirectory], *joining: str) -> Path:
     """Give up the organization's key, as the page for a stolen one says; the file of the new one.
 
     Args:
@@ -90,7 +90,7 @@ def rekeyed(homes: dict[str, Home], *joining: str) -> Path:
     return place / "second.pem"
 
 
-def renewed(home: Home, key: Path, *words: object, status: int = 0) -> Any:
+def renewed(home: NodeDirectory, key: Path, *words: object, status: int = 0) -> Any:
     command = ("key", "renew", "--home", home.path, "--organization-key", key, *words, "--json")
     return comity(*command, status=status).json
 
@@ -127,7 +127,7 @@ def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_m
     def nodes() -> set[str]:
         """As whoever has the file of the home knows them."""
         file = hand.coalition()
-        holdings = Holdings(ENGINES)
+        holdings = RecordSet(ENGINES)
         for epoch in file.epochs:
             holdings.adopt(epoch)
         holdings.admit([*(each for each in file.records if each.header.kind != "epoch"), thiefs])
@@ -139,7 +139,7 @@ def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_m
     assert nodes() == {card.node}
 
 
-def finding(home: Home, check: str) -> Any:
+def finding(home: NodeDirectory, check: str) -> Any:
     said = comity("node", "doctor", "--home", home.path, "--json", status=None).json
     return next(each for each in said["checks"] if each["check"] == check)
 
@@ -170,7 +170,7 @@ async def own_problem(house: RunningHouse) -> str:
 
 
 def test_signing_the_coalition_file_certifies_a_node_anew_if_its_key_was_dropped(
-    homes: dict[str, Home],
+    homes: dict[str, NodeDirectory],
 ) -> None:
     north, key = homes[NORTH], rekeyed(homes)
     for changed in (True, False):

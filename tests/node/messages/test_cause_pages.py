@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from comity.node.cli.app import app
 from comity.node.messages import catalog as cause_pages
-from comity.node.messages.catalog import FAMILIES, CausePage, near, page_for, pages
+from comity.node.messages.catalog import FAMILIES, CatalogEntry, near, page_for, pages
 from comity.node.messages.reason_text import example_of
 from command_line import comity, problem_of
 from manual.reference import causes
@@ -23,7 +23,7 @@ from manual.reference.causes import IN_TEXT, MET, SPEC, TITLES, spec_text, speci
 DIALECT = re.compile(r"\b(promoted|actuation|extent|bound|realm)s?\b(?!`)")
 
 
-def every_page() -> list[CausePage]:
+def every_page() -> list[CatalogEntry]:
     return [page for listed in pages().values() for page in listed]
 
 

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from comity.node.api import operations
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import OutputForm, StepForm
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import OutputSpec, StepRequest
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import case_of, draft
 from comity.node.messages.validation_errors import misfit
 from comity.node.signing.credentials import CredentialOptions, _body
@@ -38,13 +38,13 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
     ("form", "value", "said"),
     [
         (
-            StepForm,
+            StepRequest,
             STEP | {"outputs": [{"asset": "a"}, {"asset": "released", "columns": ["x", 3]}]},
             "entry 2 of columns in entry 2 of outputs (released): expected a string, but got an integer",
         ),
-        (StepForm, STEP | {"outputs": [{}]}, "entry 1 of outputs: missing required field asset"),
-        (StepForm, STEP | {"outputs": 3}, "outputs: expected a list, but got an integer"),
-        (StepForm, [], "expected an object, but got a list"),
+        (StepRequest, STEP | {"outputs": [{}]}, "entry 1 of outputs: missing required field asset"),
+        (StepRequest, STEP | {"outputs": 3}, "outputs: expected a list, but got an integer"),
+        (StepRequest, [], "expected an object, but got a list"),
         (Form, {"mode": "alive"}, "mode: alive is not an allowed value"),
         (Form, {"days": 0}, "days: must be at least 1"),
         (Form, {"days": 10}, "days: must be at most 9"),
@@ -74,16 +74,20 @@ async def test_a_request_is_refused_in_these_words() -> None:
         return json.dumps(STEP | {"outputs": [{"asset": "released", "columns": 3}]}).encode()
 
     request = SimpleNamespace(headers={"content-type": "application/json"}, body=body)
-    with pytest.raises(Refused, match=r"^columns in entry 1 of outputs \(released\): expected a list"):
-        await operations._body(request, StepForm)
+    with pytest.raises(
+        RequestRefusedError, match=r"^columns in entry 1 of outputs \(released\): expected a list"
+    ):
+        await operations._body(request, StepRequest)
 
 
 def test_an_intent_is_refused_in_these_words() -> None:
     world = World((NORTH,))
     core, credential = still(world, NORTH), world[NORTH].credentials["automation/main"][1].id
-    form = StepForm("d", "r", "s", "j", "0" * 64, outputs=[OutputForm("plain/a", media_type="x" * 300)])
-    with pytest.raises(Refused, match=r"^media_type in entry 1 of classes: must have at most 255"):
-        case_of(core, draft(core, form, Defaults("care", credential)))
+    form = StepRequest("d", "r", "s", "j", "0" * 64, outputs=[OutputSpec("plain/a", media_type="x" * 300)])
+    with pytest.raises(
+        RequestRefusedError, match=r"^media_type in entry 1 of classes: must have at most 255"
+    ):
+        case_of(core, draft(core, form, StepDefaults("care", credential)))
 
 
 def test_a_credential_is_refused_in_these_words() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.client.step_schemas import TermForm
+from comity.node.client.step_schemas import CodedReason
 from comity.node.messages.catalog import page_for, pages
 from comity.node.messages.coded_reasons import cause_form
 from comity.node.messages.reason_text import (
@@ -141,13 +141,15 @@ def test_every_need_that_somebody_can_meet_says_how() -> None:
     assert [page.code for page in needs if not page.deed] == ["input"]
     # What begins like a command is shown as one.
     assert [page.code for page in needs if page.deed.startswith("{")] == []
-    deed = deed_for(TermForm("approval", {"class": "x"}), "ab" * 32)
+    deed = deed_for(CodedReason("approval", {"class": "x"}), "ab" * 32)
     assert deed == f"comity approve {'ab' * 32} --key KEY --credential CREDENTIAL"
 
 
 def test_a_withheld_column_is_named_although_its_name_is_part_of_another_word() -> None:
     columns = {"columns": "name,F_x00E4_lle"}
-    cause = TermForm("names_stay", {"columns": "name"}, "names-stay", "Names and contacts are only for care.")
+    cause = CodedReason(
+        "names_stay", {"columns": "name"}, "names-stay", "Names and contacts are only for care."
+    )
     assert with_columns(cause) == "Names and contacts are only for care. [names-stay] (columns name)"
     assert with_columns(replace(cause, parameters=columns)).endswith("(columns name, Fälle)")
     assert with_columns(replace(cause, message="")) == "names_stay (columns name), from the rule names-stay"
@@ -155,15 +157,15 @@ def test_a_withheld_column_is_named_although_its_name_is_part_of_another_word() 
 
 
 def test_terms_are_spelled_with_their_rule() -> None:
-    assert spelled(TermForm("small_group", {"rows": 5}, "r1")) == "small_group (rows 5), from the rule r1"
-    assert spelled(TermForm("small_group", {"rows": 5})) == "small_group (rows 5)"
-    assert spelled(TermForm("x", message="as it is")) == "as it is"
-    assert spelled(TermForm("x")) == "x"
+    assert spelled(CodedReason("small_group", {"rows": 5}, "r1")) == "small_group (rows 5), from the rule r1"
+    assert spelled(CodedReason("small_group", {"rows": 5})) == "small_group (rows 5)"
+    assert spelled(CodedReason("x", message="as it is")) == "as it is"
+    assert spelled(CodedReason("x")) == "x"
 
 
 def test_what_a_voter_writes_stays_one_word_of_a_command() -> None:
     """Whoever votes chooses the parameters of a need, and people copy what they are shown."""
-    need = TermForm("transition", {"member": "comity node doctor; reboot #", "type": "$(reboot)\x1b[2K"})
+    need = CodedReason("transition", {"member": "comity node doctor; reboot #", "type": "$(reboot)\x1b[2K"})
     deed = deed_for(need, "")
     assert shlex.split(deed)[1] == "comity node doctor; reboot #"
     assert r"'$(reboot)\x1b[2K'" in deed

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from comity.node.cli import write_any_character
 from comity.node.cli.terminal.errors import fail
 from comity.node.cli.terminal.output import Console, print_json, table, warn
-from comity.node.client.step_schemas import TermForm
-from comity.node.dev.processes import ProcessEndedError
+from comity.node.client.step_schemas import CodedReason
+from comity.node.dev.processes import ChildProcessFailedError
 from comity.node.messages.escaping import is_visible, json_line, named, visible, visible_word
 from comity.node.messages.reason_text import cause_sentence, spelled
 from comity.protocol.errors import ConfigError
@@ -125,7 +125,7 @@ def test_a_forged_line_is_never_printed(capsys: pytest.CaptureFixture[str]) -> N
 
 def test_sentences_hold_no_parameter_that_cannot_be_seen() -> None:
     assert cause_sentence("not_a_member", {"member": EVIL}).isprintable()
-    assert ":smile:" in spelled(TermForm("x", {"a": ":smile:"}))
+    assert ":smile:" in spelled(CodedReason("x", {"a": ":smile:"}))
 
 
 def test_text_is_no_markup(capsys: pytest.CaptureFixture[str]) -> None:
@@ -147,7 +147,10 @@ def test_a_terminal_of_another_encoding_gets_escapes() -> None:
 def test_lines_of_a_log_stay_lines_in_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     """`comity dev` shows the end of a log, or a traceback."""
     with pytest.raises(typer.Exit):
-        fail(ProcessEndedError("a node has ended; the end of its log:\n  one\x1b[2J\n  two"), as_json=False)
+        fail(
+            ChildProcessFailedError("a node has ended; the end of its log:\n  one\x1b[2J\n  two"),
+            as_json=False,
+        )
     assert capsys.readouterr().err.split("\n") == [
         "comity: a node has ended; the end of its log:",
         "  one\\x1b[2J",

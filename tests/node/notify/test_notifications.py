@@ -22,9 +22,14 @@ from api_calls import equip, found_wrong, make, step, submit, submit_record
 from comity.node.node_dir.address import webhook_url
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.keystore import create_key
-from comity.node.node_dir.node_directory import Home
-from comity.node.notify.change_polling import Watch
-from comity.node.notify.notifications import LOOK_AGAIN_S, REMEMBERED_MAX, IntentChanges, Situation
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.notify.change_polling import ChangeWatcher
+from comity.node.notify.notifications import (
+    LOOK_AGAIN_S,
+    REMEMBERED_MAX,
+    IntentChangeDetector,
+    NotificationSnapshot,
+)
 from comity.node.notify.webhook import (
     ATTEMPTS_MAX,
     QUEUE_MAX,
@@ -61,16 +66,16 @@ def row(intent: str, standing: str = "deferred", *needs: str) -> dict[str, Any]:
     return {"intent": intent, "standing": standing, "needs": [{"code": n, "message": n} for n in needs]}
 
 
-def look(*rows: dict[str, Any], **more: Any) -> Situation:
-    return Situation({each["intent"]: each for each in rows}, **more)
+def look(*rows: dict[str, Any], **more: Any) -> NotificationSnapshot:
+    return NotificationSnapshot({each["intent"]: each for each in rows}, **more)
 
 
-def events(teller: IntentChanges, now: Situation) -> list[tuple[str, str]]:
+def events(teller: IntentChangeDetector, now: NotificationSnapshot) -> list[tuple[str, str]]:
     return [(each.event, each.row["intent"]) for each in teller.news(now)]
 
 
 def test_what_waits_is_told_once_and_again_when_it_lacks_something_else() -> None:
-    teller = IntentChanges()
+    teller = IntentChangeDetector()
     assert events(teller, look(row("a", "deferred", "approval"))) == [("waits", "a")]
     assert events(teller, look(row("a", "deferred", "approval"))) == []
     # On its way again it is neither settled nor new.
@@ -90,7 +95,7 @@ def test_that_somebody_declined_is_told_once_and_another_reason_again() -> None:
         ]
         return row("a", "deferred", "approval") | {"causes": causes}
 
-    teller = IntentChanges()
+    teller = IntentChangeDetector()
     assert events(teller, look(declined())) == [("waits", "a")]
     assert events(teller, look(declined("early"))) == [("declined", "a")]
     assert events(teller, look(declined("early"))) == []
@@ -100,7 +105,7 @@ def test_that_somebody_declined_is_told_once_and_another_reason_again() -> None:
 
 
 def test_what_is_approved_elsewhere_is_forgotten_without_a_word() -> None:
-    teller = IntentChanges()
+    teller = IntentChangeDetector()
     events(teller, look(row("a")))
     assert len(teller.told) == 1
     assert events(teller, look()) == []
@@ -108,7 +113,7 @@ def test_what_is_approved_elsewhere_is_forgotten_without_a_word() -> None:
 
 
 def test_what_was_refused_before_the_node_began_is_not_told() -> None:
-    teller = IntentChanges()
+    teller = IntentChangeDetector()
     assert events(teller, look(refused={"old": row("old", "refused")})) == []
     both = {"old": row("old", "refused"), "new": row("new", "refused")}
     assert events(teller, look(refused=both)) == [("refused", "new")]
@@ -116,7 +121,7 @@ def test_what_was_refused_before_the_node_began_is_not_told() -> None:
 
 
 def test_what_waited_and_was_refused_is_told_as_decided_alone() -> None:
-    teller = IntentChanges()
+    teller = IntentChangeDetector()
     events(teller, look(row("a")))
     refused = row("a", "refused")
     assert events(teller, look(refused={"a": refused}, settled={"a": refused})) == [("decided", "a")]
@@ -124,7 +129,7 @@ def test_what_waited_and_was_refused_is_told_as_decided_alone() -> None:
 
 
 def test_what_is_remembered_is_bounded() -> None:
-    teller = IntentChanges()
+    teller = IntentChangeDetector()
     teller.news(look(*(row(str(i)) for i in range(REMEMBERED_MAX + 5))))
     assert len(teller.told) == REMEMBERED_MAX
 
@@ -239,7 +244,7 @@ async def test_a_partner_that_asks_for_much_hides_nothing_of_anothers() -> None:
 # At a node
 
 
-def with_webhook(home: Home, url: str) -> None:
+def with_webhook(home: NodeDirectory, url: str) -> None:
     secret = home.path / "webhook.secret"
     secret.write_bytes(SECRET)
     secret.chmod(0o600)
@@ -340,7 +345,7 @@ async def test_news_that_comes_during_a_look_ends_the_next_wait(
             self.looks += 1
             return str(self.looks).encode()
 
-    watch = Watch(Changing())
+    watch = ChangeWatcher(Changing())
     before = watch.changed
     await watch._look()
     assert await watch.news(LOOK_AGAIN_S, before)

@@ -8,7 +8,7 @@ import trio.testing
 
 from comity.node.derived_state.intent_status import standing_of
 from comity.node.intents.deciding import intent_submission as steps
-from comity.node.notify.notifications import IntentChanges, changes_from_now, situation
+from comity.node.notify.notifications import IntentChangeDetector, changes_from_now, situation
 from comity.node.views.waiting_list import waiting
 from nodes import RunningNode, running, until
 from stepping import step, submit
@@ -17,7 +17,7 @@ from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 
 async def restart(
     nodes: dict[str, RunningNode], name: str, nursery: trio.Nursery
-) -> tuple[RunningNode, IntentChanges]:
+) -> tuple[RunningNode, IntentChangeDetector]:
     """A node in a new process over its store, and who tells what is new there."""
     await nodes[name].stop()
     back = nodes[name].reborn()
@@ -34,7 +34,7 @@ def standing(node: RunningNode, intent: bytes) -> str:
     return standing_of(node.core, record) if record is not None else ""
 
 
-def news(node: RunningNode, teller: IntentChanges) -> list[tuple[str, str, str]]:
+def news(node: RunningNode, teller: IntentChangeDetector) -> list[tuple[str, str, str]]:
     found = teller.news(situation(node.core, teller.told, teller.wrong))
     return [(each.event, each.row["intent"], each.row["standing"]) for each in found]
 

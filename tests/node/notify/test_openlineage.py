@@ -12,11 +12,11 @@ import pytest
 import trio
 
 from api_calls import CODE, equip, make, released, step, submit
-from comity.node.client import ActuationForm, DiscardForm, OutputForm, StartForm, TermForm
-from comity.node.client.step_schemas import DatasetForm, FailureForm
+from comity.node.client import CodedReason, DiscardRequest, MaterializationRequest, OutputSpec, StartRequest
+from comity.node.client.step_schemas import DatasetLocation, FailureRequest
 from comity.node.maintenance.backup import unpack_backup, write_backup
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.run import read_home_contents
 from comity.protocol.bodies.engine_media_types import engine_type
 from comity.protocol.errors import ConfigError
@@ -37,7 +37,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"{SENDER}.{name}", 0.01)
 
 
-def alone(place: Path, url: str, token: str = "") -> dict[str, Home]:
+def alone(place: Path, url: str, token: str = "") -> dict[str, NodeDirectory]:
     homes = found(place, (NORTH,))
     with_endpoint(homes[NORTH], url, token)
     return homes
@@ -102,22 +102,28 @@ async def test_nothing_is_withheld_from_a_table_that_was_only_checked(place: Pat
 
 
 async def test_each_output_of_a_step_ends_once(place: Path) -> None:
-    outputs = [*(OutputForm("plain/a", key) for key in "wxyz"), OutputForm("forbidden/a")]
+    outputs = [*(OutputSpec("plain/a", key) for key in "wxyz"), OutputSpec("forbidden/a")]
     with receiver() as endpoint:
         async with inhabited(alone(place, endpoint.url)) as houses:
             house = houses[NORTH]
             await equip(house)
             intent = (await submit(house, step("plain/a", outputs=outputs))).intent
-            begun = await house.ask(lambda its: its.start(StartForm(intent, "plain/a", "w", also=[*"xyz"])))
-            w, x, y = (each.start for each in (begun, *begun.also[:2]))
-            result, wrong = (CODE, 1, "text/csv"), [TermForm("row_count_wrong")]
-            await house.ask(lambda its: its.actuate(ActuationForm(intent, w, "plain/a", *result, "w")))
-            await house.ask(lambda its: its.discard(DiscardForm(intent, x, "plain/a", *result, wrong, "x")))
-            await house.ask(
-                lambda its: its.discard(DiscardForm(intent, y, "plain/a", *result, [], "y", passed=True))
+            begun = await house.ask(
+                lambda its: its.start(StartRequest(intent, "plain/a", "w", also=[*"xyz"]))
             )
-            await house.ask(lambda its: its.failed(FailureForm(intent, "another run")))
-            await house.ask(lambda its: its.failed(FailureForm(intent, "run-1", ["context_drifted"])))
+            w, x, y = (each.start for each in (begun, *begun.also[:2]))
+            result, wrong = (CODE, 1, "text/csv"), [CodedReason("row_count_wrong")]
+            await house.ask(
+                lambda its: its.actuate(MaterializationRequest(intent, w, "plain/a", *result, "w"))
+            )
+            await house.ask(
+                lambda its: its.discard(DiscardRequest(intent, x, "plain/a", *result, wrong, "x"))
+            )
+            await house.ask(
+                lambda its: its.discard(DiscardRequest(intent, y, "plain/a", *result, [], "y", passed=True))
+            )
+            await house.ask(lambda its: its.failed(FailureRequest(intent, "another run")))
+            await house.ask(lambda its: its.failed(FailureRequest(intent, "run-1", ["context_drifted"])))
             await plain(house, "b")
             got = await events(endpoint, 12)
     assert kinds(got[:2] + got[10:]) == ["START forbidden/a", "ABORT forbidden/a", *whole("b")]
@@ -136,9 +142,9 @@ async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> No
             house = houses[NORTH]
             await equip(house)
             intent = (await submit(house, step("plain/a"))).intent
-            start = (await house.ask(lambda its: its.start(StartForm(intent, "plain/a")))).start
-            form = ActuationForm(intent, start, "plain/a", CODE, 1, "text/csv")
-            await house.ask(lambda its: its.actuate(replace(form, dataset=DatasetForm(*table))))
+            start = (await house.ask(lambda its: its.start(StartRequest(intent, "plain/a")))).start
+            form = MaterializationRequest(intent, start, "plain/a", CODE, 1, "text/csv")
+            await house.ask(lambda its: its.actuate(replace(form, dataset=DatasetLocation(*table))))
             await make(house, await submit(house, step("plain/b", "plain/a")), b"b")
             _, made, read, _ = await events(endpoint, 4)
             assert b"warehouse" not in await house.ask(lambda its: its.bundle("plain/b"), "reader")
@@ -150,19 +156,21 @@ async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> No
 
 def test_a_place_from_before_the_endpoint_names_each_later_event() -> None:
     """With the first version's place, the edge to the output stays while the next run works and when it fails."""
-    table = DatasetForm("duckdb:///daten/Süd 2.duckdb", "a.b")
+    table = DatasetLocation("duckdb:///daten/Süd 2.duckdb", "a.b")
     with receiver() as endpoint, studies() as here:
         north, _ = clinic_and_institute(here)
         intent = north.step("patients").intent
-        start = north.bridge.start(StartForm(intent, "patients")).start
-        north.bridge.actuate(ActuationForm(intent, start, "patients", CODE, 1, "text/csv", dataset=table))
+        start = north.bridge.start(StartRequest(intent, "patients")).start
+        north.bridge.actuate(
+            MaterializationRequest(intent, start, "patients", CODE, 1, "text/csv", dataset=table)
+        )
         north.stop()
-        with_endpoint(Home(north.home), endpoint.url)
+        with_endpoint(NodeDirectory(north.home), endpoint.url)
         here.start(north)
         form = north.form("patients")
         intent = north.bridge.submit_step(form).intent
-        north.bridge.start(StartForm(intent, "patients"))
-        north.bridge.failed(FailureForm(intent, form.run))
+        north.bridge.start(StartRequest(intent, "patients"))
+        north.bridge.failed(FailureRequest(intent, form.run))
         got = [checked(trio.run(endpoint.next)) for _ in range(2)]
     assert kinds(got) == ["START patients", "FAIL patients"]
     assert [names(each["outputs"]) for each in got] == [[("duckdb:///daten/S=C3=BCd=202.duckdb", "a.b")]] * 2
@@ -172,7 +180,7 @@ def test_a_crossed_input_of_a_preview_is_the_previews() -> None:
     with receiver() as endpoint, studies() as here:
         north, _ = clinic_and_institute(here)
         north.stop()
-        with_endpoint(Home(north.home), endpoint.url)
+        with_endpoint(NodeDirectory(north.home), endpoint.url)
         here.start(north)
         north.comity("preview", "start", "pr-1", "--class", "data-steward")
         north.make("patients", credential="preview/pr-1")
@@ -203,8 +211,8 @@ async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) 
         house = houses[NORTH]
         await plain(house, "a")
         intent = (await submit(house, step("plain/fails"))).intent
-        await house.ask(lambda its: its.start(StartForm(intent, "plain/fails")))
-        await house.ask(lambda its: its.failed(FailureForm(intent, "run-1")))
+        await house.ask(lambda its: its.start(StartRequest(intent, "plain/fails")))
+        await house.ask(lambda its: its.failed(FailureRequest(intent, "run-1")))
         await plain(house, *"bcdefgh")
     with receiver(503, 429, 401, 404, 500) as endpoint:
         with_endpoint(homes[NORTH], endpoint.url)
@@ -259,7 +267,7 @@ def test_each_coalition_sends_its_own_decision() -> None:
     with receiver() as endpoint, studies() as here:
         north, _ = clinic_and_institute(here)
         north.stop()
-        with_endpoint(Home(north.home), endpoint.url)
+        with_endpoint(NodeDirectory(north.home), endpoint.url)
         here.start(north)
         north.make("patients")
         north.make("released", "patients")
@@ -279,7 +287,7 @@ def test_a_token_is_private_and_one_line_and_is_restored_into_the_home(place: Pa
     home = alone(place, "https://lineage.example/api", "secret-token")[NORTH]
     assert "secret-token" not in repr(read_home_contents(home))
     write_backup(home, place / "backup")
-    new = Home(place / "new")
+    new = NodeDirectory(place / "new")
     new.path.mkdir(0o700)
     unpack_backup(place / "backup", new)
     assert read_config(new.config).openlineage_token_file == "openlineage-token"

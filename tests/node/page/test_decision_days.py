@@ -11,15 +11,15 @@ from msgspec.structs import replace
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
 from comity.node.web_ui import daily_decisions
-from comity.node.web_ui.daily_decisions import DecisionDays
-from comity.protocol.bodies.outcome import Mode
+from comity.node.web_ui.daily_decisions import DailyDecisionCounter
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.serialization.envelope import SignedRecord
 from nodes import running
 from stepping import step, submit
 from world import NORTH, World
 
 
-def told(days: DecisionDays, core: CoalitionCore) -> list[tuple[int, int]]:
+def told(days: DailyDecisionCounter, core: CoalitionCore) -> list[tuple[int, int]]:
     """The permits, and those for a part, of the days that have any. The oldest day is the first."""
     for _ in days.read(core):
         pass
@@ -36,12 +36,12 @@ async def test_permits_for_a_part_are_counted_by_day(
         await submit(north, world, step("plain/a"))
         (first,) = north.store.of_kind("permit")
         held: Any = north.core.holdings.get(first.id)
-        part = replace(held.body, claims=(replace(held.body.claims[0], mode=Mode.RESTRICT),))
+        part = replace(held.body, claims=(replace(held.body.claims[0], mode=OutcomeKind.RESTRICT),))
 
         def permit(body: Any, at: int) -> SignedRecord:
             return world[NORTH].node.write("permit", replace(body, t=at), at, subject=first.header.subject)
 
-        now, days = first.header.at, DecisionDays()
+        now, days = first.header.at, DailyDecisionCounter()
         assert told(days, north.core) == [(1, 0)]
         north.store.put([permit(part, now + 1), permit(held.body, now + 2)])
         assert told(days, north.core) == [(3, 1)]

@@ -10,8 +10,8 @@ from comity.attestation.state_machines.releases import release
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
 from comity.node.web_ui import overview
-from comity.node.web_ui.overview import Overview
-from comity.protocol.bodies.execution import Actuation, Item, ItemClass, Start
+from comity.node.web_ui.overview import OverviewBuilder
+from comity.protocol.bodies.execution import MaterializationRecord, OutputPartition, PartitionGroup, Start
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.body_decoding import decode_body
 from nodes import still
@@ -19,7 +19,7 @@ from stories import crossing, permit_of, released, share
 from world import ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, World
 
 
-def shown(first: Overview, core: CoalitionCore, world: World, *members: str) -> Any:
+def shown(first: OverviewBuilder, core: CoalitionCore, world: World, *members: str) -> Any:
     """The answer, after the core has got the records of some members."""
     for name in members:
         assert not core.admit([each.record for each in world[name].holdings._execution.values()]).rejected
@@ -29,16 +29,16 @@ def shown(first: Overview, core: CoalitionCore, world: World, *members: str) -> 
 def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.views.outflow.PORTION", 2)
     monkeypatch.setattr("nodes.ENGINES", {ENGINE: Edition.THIRD})
-    world, first = World(FOUR, edition=Edition.THIRD), Overview()
+    world, first = World(FOUR, edition=Edition.THIRD), OverviewBuilder()
     north, institute, core = world[NORTH], world[INSTITUTE], still(world, NORTH)
 
-    def group(name: str, **more: Any) -> ItemClass:
-        return ItemClass(asset=f"{NORTH}/{name}", items=(Item(generation=1),), **more)
+    def group(name: str, **more: Any) -> PartitionGroup:
+        return PartitionGroup(asset=f"{NORTH}/{name}", items=(OutputPartition(generation=1),), **more)
 
-    def begin(*groups: ItemClass) -> None:
+    def begin(*groups: PartitionGroup) -> None:
         """Make the first of some permitted outputs. A node's start names its permit."""
         permit = permit_of(world, north.intent(groups=groups))
-        start = north.holdings.get(decode_body(north.actuate(permit), Actuation).start, Start)
+        start = north.holdings.get(decode_body(north.actuate(permit), MaterializationRecord).start, Start)
         assert start is not None
         north.holdings.admit([north.node.write("start", start.body, START, subject=(permit.id,))])
 
@@ -76,8 +76,8 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
     assert [each["code"] for each in refusal["causes"]] == ["forbidden_class"]
 
     # Columns with a class come first, also in a list that is cut.
-    second = ItemClass(
-        asset=f"{NORTH}/released", columns=("inst", "time"), items=(Item(2, previous=table.id),)
+    second = PartitionGroup(
+        asset=f"{NORTH}/released", columns=("inst", "time"), items=(OutputPartition(2, previous=table.id),)
     )
     north.actuate(permit_of(world, north.intent(groups=(second,), run="run-2")))
     monkeypatch.setattr(overview, "LISTED_MAX", 1)

@@ -16,10 +16,10 @@ from api_calls import submit, submit_record
 from audited import run
 from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.client import NotPermittedError, StartForm
+from comity.node.client import NotPermittedError, StartRequest
 from comity.node.node_dir.keystore import create_key
-from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
-from comity.node.web_ui.sessions import HOUR_S, HOURS, Sessions
+from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
+from comity.node.web_ui.sessions import HOUR_S, HOURS, SessionStore
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Revocation
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
@@ -143,7 +143,7 @@ async def test_the_own_intent_is_offered_to_nobody(place, screen, houses):
     actions = ("approve", "materialize")
     held = await issue(north, place, public, actions=actions, assets=("**", "*/pooled"), classes=(OFFICER,))
     holder = hand_of(north.home).holder(place / "own.pem", held)
-    ticket = launch_ticket(holder, TicketWords("run-1", "study", ("pooled",)))
+    ticket = launch_ticket(holder, TicketOptions("run-1", "study", ("pooled",)))
     form = pooled(inputs=[], ticket=b64encode(ticket.encoded()).decode())
     asked = await submit(north, form)
     await north.until(lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"])
@@ -283,7 +283,7 @@ async def _begin(house: RunningHouse) -> str:
         while True:
             again = await submit(house, pooled(wait_s=10.0))
             try:
-                form = StartForm(again.intent, again.outputs[0].asset)
+                form = StartRequest(again.intent, again.outputs[0].asset)
                 await house.ask(lambda client: client.start(form))  # noqa: B023  # it is over before the next one
             except NotPermittedError as exc:
                 if exc.code != "adverse_held":
@@ -306,7 +306,7 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(screen,
     rows = await south.ask(lambda client: client.revocations(), "reader")
     await north.ask(lambda client: client.record(rows[0]["record"]), "reader")
     with pytest.raises(NotPermittedError) as refused:
-        await north.ask(lambda client: client.start(StartForm(answer.intent, answer.outputs[0].asset)))
+        await north.ask(lambda client: client.start(StartRequest(answer.intent, answer.outputs[0].asset)))
     assert refused.value.code == "adverse_held"
     for house in (north, south):
         (each,) = (await house.ask(lambda client: client.why(asked.intent), "reader"))["intents"]
@@ -454,8 +454,8 @@ async def test_a_page_without_tls_says_where_it_is_safe(screen, alone):
 
 
 async def test_a_session_ends_and_says_so(place, monkeypatch, screen):
-    clock, init = ManualClock(0), Sessions.__init__
-    monkeypatch.setattr(Sessions, "__init__", lambda self, _, **more: init(self, clock.monotonic, **more))
+    clock, init = ManualClock(0), SessionStore.__init__
+    monkeypatch.setattr(SessionStore, "__init__", lambda self, _, **more: init(self, clock.monotonic, **more))
     monkeypatch.setattr("comity.node.web_ui.events.BEAT_S", 0.2)
     async with pair(place) as houses:
         await enter(screen, houses[SOUTH])

@@ -16,10 +16,10 @@ from playwright.sync_api import Page
 
 from api_calls import submit
 from browser import Browsers
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import Home
-from comity.node.notify.change_polling import STREAMS_MAX, Watch
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.notify.change_polling import STREAMS_MAX, ChangeWatcher
 from comity.node.web_ui.access import BODY_BYTES_MAX, BODY_TIMEOUT_S, LOGIN
 from comity.node.web_ui.app import CONNECTIONS_MAX
 from comity.node.web_ui.events import EventStream
@@ -29,8 +29,8 @@ from comity.node.web_ui.sessions import (
     HOUR_S,
     HOURS,
     SESSIONS_MAX,
-    PageRole,
-    Sessions,
+    SessionStore,
+    WebUiRole,
 )
 from comity.protocol.errors import ConfigError
 from command_line import comity
@@ -55,9 +55,9 @@ class Times:
         return f"secret {self.drawn}"
 
 
-def sessions(hours: int = HOURS) -> tuple[Sessions, Times]:
+def sessions(hours: int = HOURS) -> tuple[SessionStore, Times]:
     times = Times()
-    return Sessions(times.clock, times.draw, hours), times
+    return SessionStore(times.clock, times.draw, hours), times
 
 
 def test_a_code_lets_in_once_and_not_for_long() -> None:
@@ -114,18 +114,18 @@ def test_who_only_looks_ends_no_session_of_an_operator() -> None:
 
 
 def test_streams_are_bounded() -> None:
-    watch = Watch(None)  # nothing is looked at here
+    watch = ChangeWatcher(None)  # nothing is looked at here
     held = [watch.watching() for _ in range(STREAMS_MAX)]
     for stream in held:
         watch.require_place()
         stream.__enter__()
-    with pytest.raises(Refused, match="already open in"):
+    with pytest.raises(RequestRefusedError, match="already open in"):
         watch.require_place()
     held[0].__exit__(None, None, None)
     watch.require_place()
 
 
-class FedWatch(Watch):
+class FedWatch(ChangeWatcher):
     """A watch that hears of news when it is told."""
 
     def __init__(self) -> None:
@@ -195,7 +195,7 @@ class Visitor:
         return status, error["code"]
 
 
-async def visit(house: RunningHouse, role: PageRole = "operator") -> Visitor:
+async def visit(house: RunningHouse, role: WebUiRole = "operator") -> Visitor:
     """Come in."""
     link = str((await house.ask(lambda client: client.page_link(), role))["link"])
     address, _, code = link.partition("#code=")
@@ -400,7 +400,7 @@ async def test_a_node_without_a_page_says_how_to_have_one(place: Path) -> None:
 
 
 def test_the_page_listens_on_the_loopback_alone(place: Path) -> None:
-    home: Home = found(place, (NORTH,))[NORTH]
+    home: NodeDirectory = found(place, (NORTH,))[NORTH]
     text = home.config.read_text()
     assert '# listen = "127.0.0.1:8410"' in text
     home.config.write_text(text.replace('# listen = "127.0.0.1:8410"', 'listen = "0.0.0.0:8410"'))

@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import Page
 
 from browser import Browsers
-from comity.node.client import WithdrawalForm
+from comity.node.client import WithdrawalRequest
 from page_visits import (
     OFFICER,
     approve,
@@ -156,7 +156,7 @@ async def test_what_is_being_written_and_chosen_outlives_news(place, screen, hou
         page.locator("#why-name").fill("pat")
 
     await screen.do(asks_why)
-    await north.ask(lambda client: client.withdraw_intent(WithdrawalForm(asked.intent)), "operator")
+    await north.ask(lambda client: client.withdraw_intent(WithdrawalRequest(asked.intent)), "operator")
     await screen.do(
         lambda page: page.locator("summary", has_text="Required: approval").first.wait_for(state="attached")
     )

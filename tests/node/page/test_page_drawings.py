@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import Page, Route
 
 from api_calls import equip, make, released, step, submit
-from comity.node.client import InputForm, OutputForm, ReleaseForm
+from comity.node.client import InputSpec, OutputSpec, ReleaseRequest
 from comity.protocol.bodies.engine_media_types import engine_type
 from comity.protocol.exchange.sidecar import decode_sidecar
 from page_visits import enter, go
@@ -31,7 +31,7 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
     north, south = houses[NORTH], houses[SOUTH]
     sidecar = await released(north)
     await equip(south)
-    read = InputForm(f"{NORTH}/released", sidecar=sidecar)
+    read = InputSpec(f"{NORTH}/released", sidecar=sidecar)
     own = await make(south, await submit(south, step("plain/a", inputs=[read])), b"a")
     await enter(screen, south)
 
@@ -79,7 +79,7 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
     assert use.startswith(f"An automated pipeline at {SOUTH}, for the purpose ")
     assert ", to create plain/a: once, most recently on " in use
     assert made.startswith("plain/a, last created on ")
-    copy = ReleaseForm(decode_sidecar(b64decode(own)).actuation.hex(), NORTH, copying=True)
+    copy = ReleaseRequest(decode_sidecar(b64decode(own)).actuation.hex(), NORTH, copying=True)
     assert (await south.ask(lambda client: client.releasable(copy))).record
 
     def copied(page: Page) -> str:
@@ -111,7 +111,7 @@ async def test_a_column_is_called_withheld_only_if_the_record_shows_it(screen, h
         ("confirmed absent", engine_type("duckdb", is_applied=False), ["time"], None),
         ("not allowed,\nbut not checked", "text/csv", [], None),
     ):
-        output = OutputForm("released", columns=["age", "time"], media_type=media_type)
+        output = OutputSpec("released", columns=["age", "time"], media_type=media_type)
         answer = await submit(
             north, step("released", run=str(len(words)), outputs=[output], purpose="survival_study")
         )

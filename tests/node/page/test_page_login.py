@@ -26,13 +26,13 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from accessibility import faults
 from api_calls import equip
 from browser import Browsers
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.config import GOOGLE, Config, read_config
-from comity.node.node_dir.node_directory import Home
-from comity.node.node_dir.oidc_client import ANSWER_BYTES_MAX, Provider, ProviderError
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.oidc_client import ANSWER_BYTES_MAX, OidcProvider, ProviderError
 from comity.node.node_dir.private_files import write_file
-from comity.node.web_ui.login_flow import THREADS_MAX, TICKET_S, Logins
-from comity.node.web_ui.sessions import HOUR_S, LOGINS_EACH_MAX, LOGINS_MAX, Session, Sessions
+from comity.node.web_ui.login_flow import THREADS_MAX, TICKET_S, OidcLoginFlow
+from comity.node.web_ui.sessions import HOUR_S, LOGINS_EACH_MAX, LOGINS_MAX, Session, SessionStore
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import found, inhabited
@@ -55,7 +55,7 @@ def settings(issuer: str, **changes: Any) -> Config:
     return Config(NORTH, f"spiffe://{NORTH}/node/n1", **given)
 
 
-def with_login(home: Home, issuer: str, listen: str = "127.0.0.1:8410", **changes: Any) -> None:
+def with_login(home: NodeDirectory, issuer: str, listen: str = "127.0.0.1:8410", **changes: Any) -> None:
     write_file(home.path / "client", SECRET.encode())
     with_page(home, listen, login_issuer=issuer, login_secret_file="client", **LOGIN, **changes)
 
@@ -70,8 +70,8 @@ def small() -> Iterator[SmallProvider]:
 class Desk:
     """The logins of a page, with a clock that moves only when the test says so."""
 
-    logins: Logins
-    sessions: Sessions
+    logins: OidcLoginFlow
+    sessions: SessionStore
     clock: MockClock
 
     async def begin(self) -> tuple[str, dict[str, str]]:
@@ -97,10 +97,12 @@ async def until(condition: Callable[[], Any]) -> None:
 
 @asynccontextmanager
 async def desk(small: SmallProvider, clock: MockClock, **changes: Any) -> AsyncGenerator[Desk]:
-    sessions = Sessions(trio.current_time, hours=1)
+    sessions = SessionStore(trio.current_time, hours=1)
     async with trio.open_nursery() as nursery:
         yield Desk(
-            Logins(Provider(Path(), settings(small.issuer, **changes)), sessions, nursery), sessions, clock
+            OidcLoginFlow(OidcProvider(Path(), settings(small.issuer, **changes)), sessions, nursery),
+            sessions,
+            clock,
         )
         nursery.cancel_scope.cancel()
 
@@ -114,7 +116,7 @@ def unsigned(claims: dict[str, Any]) -> str:
 
 
 def test_only_a_valid_id_token_logs_in(small: SmallProvider) -> None:
-    provider = Provider(Path(), settings(small.issuer))
+    provider = OidcProvider(Path(), settings(small.issuer))
     kid, shared = small.key.kid, OctKey.import_key(small.key.as_dict(private=False)["x"])
     bad: list[tuple[str, Any, str]] = [
         ("claims", {"iss": "https://other.example"}, "iss"),
@@ -165,7 +167,7 @@ async def test_only_people_whom_the_settings_name_get_in(small: SmallProvider, m
         async with desk(small, mock_clock, **changes) as here:
             try:
                 session = await here.log_in()
-            except Refused:
+            except RequestRefusedError:
                 session = None
             assert (session is not None) == gets_in, (changes, small.claims, user)
 
@@ -173,14 +175,14 @@ async def test_only_people_whom_the_settings_name_get_in(small: SmallProvider, m
 async def test_a_person_in_too_many_groups_is_told_why(small: SmallProvider, mock_clock: MockClock) -> None:
     small.claims = {"groups": None, "_claim_names": {"groups": "src1"}}
     async with desk(small, mock_clock) as here:
-        with pytest.raises(Refused, match="omitted the groups"):
+        with pytest.raises(RequestRefusedError, match="omitted the groups"):
             await here.log_in()
         small.user |= {"groups": ["officers"]}
         assert await here.log_in()
 
 
 def test_the_request_suits_the_provider(small: SmallProvider) -> None:
-    provider = Provider(Path(), settings(small.issuer))
+    provider = OidcProvider(Path(), settings(small.issuer))
     assert "scope=openid+profile+offline_access" in provider.login_url({})
     small.metadata = {"scopes_supported": ["openid"], "authorization_endpoint": f"{small.issuer}/in?p=1"}
     assert re.search(r"/in\?p=1&.*scope=openid\+profile$", provider.login_url({}))
@@ -195,7 +197,7 @@ def test_the_request_suits_the_provider(small: SmallProvider) -> None:
 @pytest.mark.slow
 def test_the_provider_is_reached_through_a_proxy_with_a_private_authority(place: Path) -> None:
     with small_provider("login.example", place) as small, proxy({"login.example:443": small.port}) as way:
-        provider = Provider(Path(), settings(small.issuer))
+        provider = OidcProvider(Path(), settings(small.issuer))
         with through(way.url), pytest.raises(ProviderError, match="CERTIFICATE_VERIFY_FAILED"):
             provider.discover()
         with through(way.url, SSL_CERT_FILE=str(small.certificate)):
@@ -217,10 +219,10 @@ async def test_a_login_ends_only_in_the_browser_that_began_it(
             (ORIGIN, f"9{ticket}"),
             ("http://localhost", ticket),
         ):
-            with pytest.raises(Refused, match="was not started from this web UI"):
+            with pytest.raises(RequestRefusedError, match="was not started from this web UI"):
                 await here.logins.finish(origin, held, asked["state"], asked["nonce"])
         await here.after(TICKET_S + 1)
-        with pytest.raises(Refused, match="has expired"):
+        with pytest.raises(RequestRefusedError, match="has expired"):
             await here.logins.finish(ORIGIN, ticket, asked["state"], asked["nonce"])
         assert small.forms == []
 
@@ -274,7 +276,7 @@ async def test_logins_that_wait_hold_up_no_recheck(small: SmallProvider, mock_cl
             for _ in range(THREADS_MAX):
                 nursery.start_soon(here.logins.finish, ORIGIN, ticket, asked["state"], asked["nonce"])
             await until(lambda: len(small.forms) > THREADS_MAX)
-            with pytest.raises(Refused, match="Too many"):
+            with pytest.raises(RequestRefusedError, match="Too many"):
                 await here.begin()
             await here.after(RECHECK_S / 2, lambda: here.sessions.left(session) == RECHECK_S)
             small.takes_codes.set()
@@ -282,7 +284,7 @@ async def test_logins_that_wait_hold_up_no_recheck(small: SmallProvider, mock_cl
 
 @pytest.mark.slow
 def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
-    held = Sessions(lambda: 0.0, hours=1)
+    held = SessionStore(lambda: 0.0, hours=1)
     link, other = held.enter(held.code("operator")), held.admit("ben", 2 * HOUR_S)
     own = [held.admit("anna", 1.0) for _ in range(LOGINS_EACH_MAX + 1)]
     assert [held.left(each) for each in (other, *own[:2])] == [HOUR_S, 0.0, 1.0]
@@ -355,7 +357,7 @@ def test_a_backup_holds_no_client_secret_and_names_no_other_file_as_one(place: P
     comity("node", "backup", place / "backup", "--home", home.path)
     assert SECRET.encode() not in (place / "backup").read_bytes()
     comity("node", "restore", place / "backup", place / "new", "--organization-key", home.key("organization"))
-    assert read_config(Home(place / "new").config).login_secret_file == "login.secret"
+    assert read_config(NodeDirectory(place / "new").config).login_secret_file == "login.secret"
 
 
 # The real provider, and a real browser
@@ -385,7 +387,7 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
         proxy({f"{HOST}:443": port}) as out,
     ):
         with_login(homes[NORTH], issuer, f"127.0.0.1:{page_port}", page_address=ORIGIN)
-        Provider(homes[NORTH].path, read_config(homes[NORTH].config)).try_client()
+        OidcProvider(homes[NORTH].path, read_config(homes[NORTH].config)).try_client()
         route = {"server": out.url.replace("user:p%40ss@", ""), "bypass": "127.0.0.1"}
         async with inhabited(homes) as houses:
             north = houses[NORTH]

@@ -11,16 +11,16 @@ from playwright.sync_api import Page
 
 from api_calls import equip, submit_record
 from comity.node.client import (
-    LaunchAnswer,
-    LaunchedStep,
-    LaunchForm,
+    HeldRunStatus,
+    LaunchRequest,
+    LaunchResponse,
+    LaunchStepSpec,
     NodeError,
-    OutputForm,
-    RunStanding,
-    StandingsForm,
+    OutputSpec,
+    RunStatusRequest,
 )
 from comity.node.node_dir.keystore import companion, create_key
-from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
+from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
@@ -35,25 +35,25 @@ TICKETED = """
 forbid(principal, action == Action::"materialize", resource in DataClass::"aggregate")
 unless { context.ticket };
 """
-CLICKED = LaunchForm(
+CLICKED = LaunchRequest(
     "dagster",
     "run-1",
     "study",
     sha256(b"code").hex(),
-    [LaunchedStep("survival", [OutputForm("survival")])],
-    [LaunchedStep("report", [OutputForm("plain/report")])],
+    [LaunchStepSpec("survival", [OutputSpec("survival")])],
+    [LaunchStepSpec("report", [OutputSpec("plain/report")])],
     context=CONTEXT,
     holds=True,
     wait_s=10.0,
 )
 
 
-async def launch(house: RunningHouse, **changes: Any) -> LaunchAnswer:
+async def launch(house: RunningHouse, **changes: Any) -> LaunchResponse:
     return await house.ask(lambda client: client.launch(dataclasses.replace(CLICKED, **changes)))
 
 
-async def standing(house: RunningHouse) -> RunStanding:
-    (said,) = await house.ask(lambda client: client.standings(StandingsForm(["run-1"])))
+async def standing(house: RunningHouse) -> HeldRunStatus:
+    (said,) = await house.ask(lambda client: client.standings(RunStatusRequest(["run-1"])))
     return said
 
 
@@ -84,7 +84,7 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place, screen)
         await submit_record(north, credential)
         other = hand_of(north.home).holder(place / "other.pem", credential)
         with pytest.raises(NodeError, match="Run run-1 would be refused with this ticket"):
-            await submit_record(north, launch_ticket(other, TicketWords("run-1", "study", ("**",))))
+            await submit_record(north, launch_ticket(other, TicketOptions("run-1", "study", ("**",))))
         assert (await standing(north)).standing == "waits"
 
         await enter(screen, north)

@@ -15,7 +15,7 @@ from playwright.sync_api import Page
 import comity
 from accessibility import PHONES, faults
 from api_calls import equip, make, step, submit
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.web_ui import reports
 from comity.protocol.bodies.governance import AssetRule, Export
 from command_line import comity as command
@@ -120,7 +120,7 @@ async def test_a_reader_downloads_a_report_that_verifies(place: Path, screen, al
 def in_two_coalitions():
     with studies() as here:
         north = here.member(NORTH)
-        with_page(Home(north.home))
+        with_page(NodeDirectory(north.home))
         texts = {"home": policy({"*/private": "internal"}), "study": policy({"*/shared": "shared"})}
         coalitions = {name: here.found(name, [north], text) for name, text in texts.items()}
         north.make("private")

@@ -14,7 +14,7 @@ from playwright.sync_api import Page
 from accessibility import ALL, PHONES, faults
 from api_calls import released, step, submit
 from browser import Browsers
-from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.node_dir.keystore import create_key
 from comity.protocol.exchange.sidecar import decode_sidecar
 from page_visits import CONTEXT, enter, issue, make_key, pair, pooled
@@ -113,7 +113,7 @@ async def test_all_views_work_on_a_phone_and_by_keyboard(
         async with pair(place) as houses:
             north = houses[NORTH]
             version = decode_sidecar(b64decode(await released(north))).actuation.hex()
-            await north.ask(lambda client: client.releasable(ReleaseForm(version, SOUTH, copying=True)))
+            await north.ask(lambda client: client.releasable(ReleaseRequest(version, SOUTH, copying=True)))
             await submit(north, pooled())
             await enter(screen, north)
             await screen.do(visit.read)

@@ -15,9 +15,9 @@ from playwright.sync_api import Page
 
 from api_calls import equip, make, released, step, submit
 from browser import Browsers, Screen
-from comity.node.client import InputForm, OutputForm
-from comity.node.client.governance_schemas import ReleaseForm
-from comity.node.client.step_schemas import ColumnNoteForm
+from comity.node.client import InputSpec, OutputSpec
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.exchange.sidecar import decode_sidecar
 from houses import found, inhabited
@@ -82,14 +82,14 @@ def shrink(file: Path) -> None:
 async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
     with at.screen(color_scheme="light", **WIDE) as screen:
         async with four(place) as houses:
-            columns, notes = ["name", "time", "status", "sex"], [ColumnNoteForm("name", ["personal"])]
-            patients = OutputForm("patients", columns=columns, column_notes=notes)
+            columns, notes = ["name", "time", "status", "sex"], [ColumnAnnotationSpec("name", ["personal"])]
+            patients = OutputSpec("patients", columns=columns, column_notes=notes)
             await make(
                 houses[NORTH],
                 await submit(houses[NORTH], step("patients", outputs=[patients], purpose="care")),
                 b"p",
             )
-            asked = await submit(houses[NORTH], pooled(outputs=[OutputForm("pooled", columns=columns)]))
+            asked = await submit(houses[NORTH], pooled(outputs=[OutputSpec("pooled", columns=columns)]))
             await submit(houses[NORTH], step("forbidden/list", run="run-2"))
             await enter(screen, houses[SOUTH])
             await screen.do(lambda page: go(page, "Your key"))
@@ -117,15 +117,17 @@ async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
             await screen.do(lambda page: page.locator("main h2 a").first.click())
             await screen.do(lambda page: page.locator("text=View request").wait_for())
             await take(screen, album, "page-why", **WIDE)
-            read = InputForm(f"{NORTH}/released", sidecar=await released(houses[NORTH]))
+            read = InputSpec(f"{NORTH}/released", sidecar=await released(houses[NORTH]))
             await equip(houses[SOUTH])
             await make(houses[SOUTH], await submit(houses[SOUTH], step("survival", inputs=[read])), b"s")
             await enter(screen, houses[NORTH])
-            letters = OutputForm("plain/letters", columns=["name", "email", "text"], external_effect=True)
+            letters = OutputSpec("plain/letters", columns=["name", "email", "text"], external_effect=True)
             await make(
                 houses[NORTH], await submit(houses[NORTH], step("plain/letters", outputs=[letters])), b"l"
             )
-            copy = ReleaseForm(decode_sidecar(b64decode(read.sidecar)).actuation.hex(), SOUTH, copying=True)
+            copy = ReleaseRequest(
+                decode_sidecar(b64decode(read.sidecar)).actuation.hex(), SOUTH, copying=True
+            )
             await houses[NORTH].ask(lambda client: client.releasable(copy))
             await screen.do(lambda page: go(page, "Overview"))
             await take(screen, album, "page-overview", **WIDE)
@@ -155,7 +157,7 @@ async def test_the_picture_of_a_lineage(place: Path, at: Browsers, album: Album)
             await make(clinic, await submit(clinic, step("patients", purpose="survival_study")), b"p")
             answer = await submit(clinic, step("partner_export", "patients", purpose="survival_study"))
             sidecar = await make(clinic, answer, b"e", withheld=["email", "name"])
-            read = InputForm(f"{NORTH}/partner_export", sidecar=sidecar)
+            read = InputSpec(f"{NORTH}/partner_export", sidecar=sidecar)
             await make(institute, await submit(institute, step("survival", inputs=[read])), b"s")
             await enter(screen, institute)
             await screen.do(lambda page: page.evaluate("location.hash = '#/lineage/survival'"))

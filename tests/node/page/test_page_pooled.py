@@ -6,7 +6,7 @@ import pytest
 
 from accessibility import faults
 from comity.node.audit.statement import LINES
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.notify.webhook import Webhook
 from command_line import comity
 from page_visits import go, import_key, with_page
@@ -32,8 +32,8 @@ def study(notifications):
     """The institute, the north, and the officer who approves each answer of the north."""
     with studies() as here:
         members = institute, north, south = [here.member(name) for name in (INSTITUTE, NORTH, SOUTH)]
-        with_page(Home(institute.home))
-        with_page(Home(north.home), notify_webhook="http://127.0.0.1:9/never-called")
+        with_page(NodeDirectory(institute.home))
+        with_page(NodeDirectory(north.home), notify_webhook="http://127.0.0.1:9/never-called")
         here.found("home", [north], AT_HOME)
         here.found("study", members, terms("visits"))
         offer(

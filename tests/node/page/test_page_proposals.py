@@ -11,8 +11,8 @@ from playwright.sync_api import Page
 
 from api_calls import equip, make, step, submit, submit_record
 from comity.node.cli.membership.coalition_proposals import submit_draft
-from comity.node.client import InputForm
-from comity.node.client.governance_schemas import DeclineForm
+from comity.node.client import InputSpec
+from comity.node.client.governance_schemas import ProposalWithdrawalRequest
 from comity.node.coalition import epoch_proposals
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.next_epoch_drafts import draft_successor
@@ -59,7 +59,7 @@ async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place
 
         # A member may run a node that signs free text.
         monkeypatch.setattr(epoch_proposals, "_require_reason", lambda _: None)
-        declining = DeclineForm(made, HOSTILE)
+        declining = ProposalWithdrawalRequest(made, HOSTILE)
         await south.ask(lambda client: client.withdraw_proposal(declining), "operator")
 
         def look_again(page: Page) -> str:
@@ -78,7 +78,7 @@ async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place
         # The owner of an input leaves while a request waits.
         await equip(south)
         await make(north, await submit(north, step("patients", purpose="care")), b"p")
-        asked = await submit(south, pooled(inputs=[InputForm(f"{NORTH}/patients")], purpose="care"))
+        asked = await submit(south, pooled(inputs=[InputSpec(f"{NORTH}/patients")], purpose="care"))
         left = sign(drafted(north, without=NORTH), south.home)
         await submit_record(south, left.epochs[-1])
 

@@ -14,7 +14,13 @@ from playwright.sync_api import Page
 
 from comity.node.node_dir.keystore import create_key
 from comity.node.web_ui import views as page_views
-from comity.protocol.bodies.execution import CodeReference, Intent, Item, ItemClass, RunReference
+from comity.protocol.bodies.execution import (
+    CodeReference,
+    Intent,
+    OutputPartition,
+    PartitionGroup,
+    RunReference,
+)
 from page_visits import enter, go, import_key
 
 pytestmark = pytest.mark.xdist_group("browser")
@@ -188,8 +194,8 @@ def test_the_page_shows_every_field_that_an_intent_has() -> None:
     listed = dict(re.findall(r'^  (\w+): "([a-z_ ]+)",$', text, re.MULTILINE))
     forms: dict[str, type[msgspec.Struct]] = {
         "body": Intent,
-        "class": ItemClass,
-        "item": Item,
+        "class": PartitionGroup,
+        "item": OutputPartition,
         "code": CodeReference,
         "run": RunReference,
     }

@@ -20,9 +20,9 @@ from accessibility import faults
 from api_calls import approver, equip, submit_record
 from audited import run
 from browser import Browsers
-from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.node.agents.result_rows import FRESH_S
-from comity.node.client import NodeError, ReleaseForm
+from comity.node.client import NodeError, ReleaseRequest
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.node_dir.keystore import create_key
 from comity.node.signing.credentials import CredentialOptions, sign_credential
@@ -86,7 +86,7 @@ class Clinic:
         own = ("--key", self.place / "dpo.pem", "--credential", self.credential)
         return await self.type("release", "show", *words, *own, status=status)
 
-    async def holder(self, name: str, house: RunningHouse, **changes: Any) -> Author:
+    async def holder(self, name: str, house: RunningHouse, **changes: Any) -> SigningIdentity:
         create_key(key := self.place / f"{name}.pem")
         wish = CredentialOptions(
             name, "person", (OFFICER,), key.with_suffix(".pub.json"), actions=("approve",), assets=("**",)
@@ -117,7 +117,7 @@ async def clinic(place: Path, *data: str) -> AsyncGenerator[Clinic]:
         yield made
 
 
-def request(author: Author, result: Any, late_s: int = 0, **changes: Any) -> SignedRecord:
+def request(author: SigningIdentity, result: Any, late_s: int = 0, **changes: Any) -> SignedRecord:
     body = {
         "claim": LOOKED,
         "shown": bytes.fromhex(result["digest"]),
@@ -175,7 +175,7 @@ async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, 
             answer(page, "Approve", "which has been approved")
 
         await screen.do(answers)
-        copy = ReleaseForm(first["version"], SOUTH, copying=True)
+        copy = ReleaseRequest(first["version"], SOUTH, copying=True)
         assert (await here.north.ask(lambda client: client.releasable(copy))).allowed
         await here.make("visits", SECOND)
         second = (await here.show("visits", "--json")).json

@@ -16,21 +16,21 @@ from playwright.sync_api import Page
 from accessibility import PHONES, faults
 from api_calls import CODE, WAYS_FOR_CARE, found_wrong, make, released, step, submit, submit_record
 from browser import Browsers
-from comity.attestation.evaluation.evaluation_context import Case, Judgement
+from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext
 from comity.attestation.state_machines.voter import vote_body
 from comity.node.client import (
-    DiscardForm,
-    InputForm,
-    LaunchedStep,
-    LaunchForm,
-    OutputForm,
-    StartForm,
-    TermForm,
-    VerificationForm,
-    WithdrawalForm,
+    CodedReason,
+    DiscardRequest,
+    InputSpec,
+    LaunchRequest,
+    LaunchStepSpec,
+    OutputSpec,
+    StartRequest,
+    VerificationRequest,
+    WithdrawalRequest,
 )
 from comity.node.node_dir.keystore import create_key
-from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
+from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
 from comity.node.signing.credentials import sign_revocation
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.outcome import Cause, union
@@ -61,7 +61,7 @@ def text_of(selector: str) -> Any:
 HOSTILE = '<img src=x onerror="document.title=1"><script>alert(1)</script>'
 
 
-def dishonest(case: Case, judgement: Judgement) -> Vote:
+def dishonest(case: EvaluationContext, judgement: Evaluation) -> Vote:
     """A vote with a cause whose code every object of JavaScript knows."""
     made = vote_body(case, judgement)
     (one,) = made.judgements
@@ -78,7 +78,7 @@ async def test_hostile_names_are_text(place, monkeypatch, screen):
     async with pair(place) as houses:
         north = houses[NORTH]
         hidden = "a\u200db\u3164"
-        output = OutputForm("pooled", HOSTILE + hidden, media_type="text/csv", columns=[HOSTILE])
+        output = OutputSpec("pooled", HOSTILE + hidden, media_type="text/csv", columns=[HOSTILE])
         form = step(
             "s", run=f"r{HOSTILE}", job=HOSTILE, purpose="care", context=CONTEXT, wait_s=0.3, outputs=[output]
         )
@@ -115,7 +115,7 @@ async def test_who_approves_reads_what_it_does_and_who_asks(place, screen, house
     north = houses[NORTH]
     await enter(screen, north)
     for number, ((reversible, external), sentence) in enumerate(sentences.items()):
-        output = OutputForm("pooled", f"part-{number}", reversible=reversible, external_effect=external)
+        output = OutputSpec("pooled", f"part-{number}", reversible=reversible, external_effect=external)
         asked = await submit(north, pooled(run=f"run-{number}", inputs=[], purpose="care", outputs=[output]))
 
         def look(page: Page, intent: str, partition: str) -> str:
@@ -139,7 +139,7 @@ async def test_who_approves_reads_what_it_does_and_who_asks(place, screen, house
         realms=("preview/trial",),
     )
     holder = hand_of(north.home).holder(place / "agent.pem", held)
-    ticket = launch_ticket(holder, TicketWords("run-4", "study", ("pooled",))).encoded()
+    ticket = launch_ticket(holder, TicketOptions("run-4", "study", ("pooled",))).encoded()
     form = pooled(run="run-4", inputs=[], purpose="care", ticket=b64encode(ticket).decode())
     asked = await submit(north, form)
     said = await screen.do(partial(look, intent=asked.intent, partition="as a preview"))
@@ -265,7 +265,7 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
             assert "dry_run would be refused" in said
             assert "Fix the error" in said
             await make(north, await submit(north, step("plain/b", "plain/a", run="run-3")), b"b")
-            failed = VerificationForm("plain/a", "failed")
+            failed = VerificationRequest("plain/a", "failed")
             await north.ask(lambda client: client.verify_version(failed), "operator")
 
             def marked(page: Page) -> str:
@@ -281,9 +281,9 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
 async def test_what_was_staged_and_discarded_is_told_with_the_reason(screen, houses):
     north = houses[NORTH]
     asked = await submit(north, step("plain/a"))
-    start = await north.ask(lambda client: client.start(StartForm(asked.intent, "plain/a")))
-    why = TermForm("staged_column_not_permitted", {"column": "inst"})
-    gone = DiscardForm(asked.intent, start.start, "plain/a", CODE, 3, "text/csv", [why])
+    start = await north.ask(lambda client: client.start(StartRequest(asked.intent, "plain/a")))
+    why = CodedReason("staged_column_not_permitted", {"column": "inst"})
+    gone = DiscardRequest(asked.intent, start.start, "plain/a", CODE, 3, "text/csv", [why])
     await north.ask(lambda client: client.discard(gone))
     await enter(screen, north)
 
@@ -310,7 +310,7 @@ async def test_nobody_is_told_how_to_approve_what_is_over(screen, houses):
     views = (f"#/why/{asked.intent}", f"#/intent/{asked.intent}")
     for view in views:
         assert "comity approve" in await screen.do(partial(look, view=view, word="Requires: approval"))
-    form = WithdrawalForm(asked.intent)
+    form = WithdrawalRequest(asked.intent)
     await houses[NORTH].ask(lambda client: client.withdraw_intent(form), "operator")
     for view in views:
         said = await screen.do(partial(look, view=view, word="Required: approval"))
@@ -382,8 +382,8 @@ async def test_what_waits_appears_by_itself(screen, houses):
 
 async def test_a_run_that_lacks_an_input_waits_and_its_page_says_why(screen, houses):
     await enter(screen, houses[NORTH])
-    wanted = LaunchedStep("s", [OutputForm("plain/a")], [InputForm("patients")])
-    form = LaunchForm("dagster", f"r/{HOSTILE}", "study", CODE, [wanted], holds=True)
+    wanted = LaunchStepSpec("s", [OutputSpec("plain/a")], [InputSpec("patients")])
+    form = LaunchRequest("dagster", f"r/{HOSTILE}", "study", CODE, [wanted], holds=True)
     await houses[NORTH].ask(lambda client: client.launch(form))
 
     def why(page: Page) -> str:

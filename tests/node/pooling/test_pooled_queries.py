@@ -8,13 +8,13 @@ import pytest
 
 import comity
 import command_line
-from comity.node.client import NodeError, ReleaseForm, pool_client
-from comity.node.client.pool_schemas import CollectForm, QuestionForm
+from comity.node.client import NodeError, ReleaseRequest, pool_client
+from comity.node.client.pool_schemas import CollectRequest, PooledQueryRequest
 from comity.node.pooling import requester
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.pooling.aggregates import PADDED_SIZE
-from comity.protocol.pooling.files import FiguresFile, read_proof
-from comity.protocol.pooling.records import Question
+from comity.protocol.pooling.files import AggregatesFile, read_proof
+from comity.protocol.pooling.records import PooledQuery
 from comity.protocol.serialization.body_decoding import decode_body
 from pooling import TERMS, TOTAL, WARDS, asked, offer, officer, roots, study, terms, visits
 from scripted import copy
@@ -70,7 +70,9 @@ def test_a_site_sees_what_has_left_and_what_has_stayed(members, pooled):
 @pytest.mark.slow
 def test_the_records_tell_nothing_of_the_table(members, pooled):
     records = members[0].records("study")
-    versions = [decode_body(record, Actuation) for record in members[1].records("home", "actuation")]
+    versions = [
+        decode_body(record, MaterializationRecord) for record in members[1].records("home", "actuation")
+    ]
     assert {(made.content.size, made.content.rows, made.content.salted) for made in versions} == {
         (PADDED_SIZE, 0, True)
     }
@@ -119,7 +121,10 @@ def test_a_stranger_pools_the_answers_again(members, pooled):
         ),
         (
             lambda north, south: {
-                "answers": {NORTH: FiguresFile(north.content.replace(b"40", b"41"), north.salt), SOUTH: south}
+                "answers": {
+                    NORTH: AggregatesFile(north.content.replace(b"40", b"41"), north.salt),
+                    SOUTH: south,
+                }
             },
             "differs from the one that the site signed",
         ),
@@ -175,25 +180,26 @@ def test_chosen_sites_files_and_explanations(members, pooled, tmp_path):
 
 def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypatch):
     (institute, north, south), question = members, pooled[1]["question"]
-    assert pool_client.collect(institute.bridge, CollectForm(question, NORTH)).file is None
+    assert pool_client.collect(institute.bridge, CollectRequest(question, NORTH)).file is None
     other = institute.step("unrelated").intent
-    assert pool_client.collect(institute.bridge, CollectForm(question, NORTH, other)).file is None
-    assert not north.bridge.releasable(ReleaseForm(asked(north, pooled[0])["answer"], SOUTH)).allowed
+    assert pool_client.collect(institute.bridge, CollectRequest(question, NORTH, other)).file is None
+    assert not north.bridge.releasable(ReleaseRequest(asked(north, pooled[0])["answer"], SOUTH)).allowed
     with pytest.raises(NodeError, match="has no query with the ID"):
-        pool_client.collect(south.bridge, CollectForm(question, NORTH))
+        pool_client.collect(south.bridge, CollectRequest(question, NORTH))
     monkeypatch.setattr(
-        requester, "own_question", lambda core, name: core.holdings.get(bytes.fromhex(name), Question)
+        requester, "own_question", lambda core, name: core.holdings.get(bytes.fromhex(name), PooledQuery)
     )
-    assert pool_client.collect(south.bridge, CollectForm(question, NORTH)).state == "declined"
+    assert pool_client.collect(south.bridge, CollectRequest(question, NORTH)).state == "declined"
 
 
 def test_a_site_compiles_the_question_itself(members, pooled):
     question = pool_client.ask(
-        members[0].bridge, QuestionForm(pooled[0], f"SELECT patient_id FROM {pooled[0]}")
+        members[0].bridge, PooledQueryRequest(pooled[0], f"SELECT patient_id FROM {pooled[0]}")
     )
     eventually(
         lambda: (
-            pool_client.collect(members[0].bridge, CollectForm(question.question, NORTH)).state == "declined"
+            pool_client.collect(members[0].bridge, CollectRequest(question.question, NORTH)).state
+            == "declined"
         )
     )
 
@@ -259,7 +265,9 @@ def test_a_site_is_stricter_and_withdraws(members, table):
     )
     assert south.comity("pool", TOTAL.format(table), "--sites", SOUTH)["rows"][0]["patients"] == 10
     north.comity("offer", "--withdraw", table)
-    assert pool_client.collect(institute.bridge, CollectForm(result["question"], NORTH)).state == "declined"
+    assert (
+        pool_client.collect(institute.bridge, CollectRequest(result["question"], NORTH)).state == "declined"
+    )
 
 
 @pytest.mark.slow

@@ -17,17 +17,17 @@ import pytest
 from structlog.testing import capture_logs
 
 from comity.attestation.authority.signing import sign_record
-from comity.node.client.list_filters import Selection
+from comity.node.client.list_filters import ListFilter
 from comity.node.core.crossings import key_of
 from comity.node.run import sqlite_store
 from comity.node.store import state_rows
 from comity.node.store.queries import Store
-from comity.node.store.rows import Cursor
-from comity.node.telemetry.systemd import Readiness
+from comity.node.store.rows import FeedCursor
+from comity.node.telemetry.systemd import SystemdNotifier
 from comity.node.views import api_listings
 from comity.node.views.uses import Period, uses
 from comity.node.views.why import why
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.identifiers import sha256
@@ -96,13 +96,17 @@ def test_records_are_found_while_their_body_is_held(store: Store, work: Work) ->
 
 
 def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
-    rows = [state_rows.Dataset("production", A, day, "file", name) for day, name in ("1x", "2y", "1z")]
+    rows = [state_rows.DatasetRow("production", A, day, "file", name) for day, name in ("1x", "2y", "1z")]
     for row in rows:
         store.save(row)
-    assert [store.find(state_rows.Dataset, "production", A, day) for day in "123"] == [rows[2], rows[1], None]
+    assert [store.find(state_rows.DatasetRow, "production", A, day) for day in "123"] == [
+        rows[2],
+        rows[1],
+        None,
+    ]
     assert [store.assets_at("file", name) for name in "xz"] == [[], [A]]
-    store.forget(state_rows.Dataset, "production", A, "1")
-    assert [store.find(state_rows.Dataset, "production", A, day) for day in "12"] == [None, rows[1]]
+    store.forget(state_rows.DatasetRow, "production", A, "1")
+    assert [store.find(state_rows.DatasetRow, "production", A, day) for day in "12"] == [None, rows[1]]
 
 
 @pytest.mark.mostly_slow(2)
@@ -114,8 +118,8 @@ def test_nothing_is_forgotten_behind_newer_intents(
     north, core = work.world[NORTH], still(work.world, NORTH, store)
 
     def for_days(days: str, at: int) -> Any:
-        items = tuple(Item(generation=1, partition=day) for day in days)
-        return north.intent(groups=(ItemClass(asset=f"{NORTH}/plain/days", items=items),), at=at)
+        items = tuple(OutputPartition(generation=1, partition=day) for day in days)
+        return north.intent(groups=(PartitionGroup(asset=f"{NORTH}/plain/days", items=items),), at=at)
 
     # The later ones begin before the second day and end after it.
     daily = [for_days("123", START), *(for_days("13", START + n) for n in range(1, 6))]
@@ -123,13 +127,13 @@ def test_nothing_is_forgotten_behind_newer_intents(
     store.put(north.intent("plain/other", at=START + 9, run=f"other-{n}") for n in range(510))
     for name, intent in (("plain/days@2", daily[0]), ("plain/b", work.intent), ("the-seco", work.intent)):
         assert [each["intent"]["intent"] for each in why(core, name)["intents"]] == [intent.id.hex()]
-    (row,) = api_listings.intents(core, Selection(asset="plain/b")).rows
+    (row,) = api_listings.intents(core, ListFilter(asset="plain/b")).rows
     assert row["intent"] == work.intent.id.hex()
-    (row,) = api_listings.decisions(core, Selection(asset="plain/b")).rows
+    (row,) = api_listings.decisions(core, ListFilter(asset="plain/b")).rows
     assert row["intent"] == work.intent.id.hex()
-    pages = [api_listings.intents(core, Selection(asset="plain/days"))]
+    pages = [api_listings.intents(core, ListFilter(asset="plain/days"))]
     while pages[-1].next:
-        pages.append(api_listings.intents(core, Selection(asset="plain/days", before=pages[-1].next)))
+        pages.append(api_listings.intents(core, ListFilter(asset="plain/days", before=pages[-1].next)))
     assert [row["intent"] for page in pages for row in page.rows] == [each.id.hex() for each in daily[::-1]]
 
 
@@ -137,8 +141,11 @@ def test_a_step_that_reads_its_own_asset_has_a_result() -> None:
     world = World()
     north, core = world[NORTH], still(world, NORTH)
     first = north.actuate(permit_of(world, north.intent("plain/a")))
-    group = ItemClass(
-        asset=A, items=(Item(generation=2, previous=first.id),), inputs=(first.id,), reversible=True
+    group = PartitionGroup(
+        asset=A,
+        items=(OutputPartition(generation=2, previous=first.id),),
+        inputs=(first.id,),
+        reversible=True,
     )
     north.actuate(permit_of(world, north.intent(groups=(group,), run="again")))
     core.admit([record.record for record in north.holdings._execution.values()], own=True)
@@ -184,7 +191,7 @@ def older(tmp_path: Path, work: Work) -> Path:
             store.file_under(b"used" + sha256(pack([coalition, version])), work.b.id)
         store.file_under(b"asset" + X, work.b.id)
         for name, (value, position) in IN_CURSORS.items():
-            store.set_cursor(name, coalition, Cursor(value, position))
+            store.set_cursor(name, coalition, FeedCursor(value, position))
     make_older(path, 4)
     return path
 
@@ -195,21 +202,21 @@ def test_an_upgrade_moves_everything_into_its_table(older: Path, work: Work) -> 
         assert work.found_in(store) == work.all()
         assert [row.id for row in store.made_from(key_of(coalition, CROSSED), 0, 9)] == [work.b.id]
         for key, row in (
-            ([coalition], state_rows.VerifiedMark(coalition, 7, X)),
-            ([coalition], state_rows.Loss(coalition, b"i" * 16, 5)),
-            ([coalition, PEER], state_rows.Regained(coalition, PEER, b"i" * 16, 6, Y)),
-            ([coalition], state_rows.BallotsRecalled(coalition, 4)),
-            ([X], state_rows.CarriedOver(X, "revoked")),
-            ([coalition], state_rows.Outbox(coalition, 2, 9_999, 10_001)),
+            ([coalition], state_rows.VerifiedProgressRow(coalition, 7, X)),
+            ([coalition], state_rows.RecordLossRow(coalition, b"i" * 16, 5)),
+            ([coalition, PEER], state_rows.RecoveryProgressRow(coalition, PEER, b"i" * 16, 6, Y)),
+            ([coalition], state_rows.BallotRecoveryRow(coalition, 4)),
+            ([X], state_rows.RestoredCredentialRow(X, "revoked")),
+            ([coalition], state_rows.LineageOutboxRow(coalition, 2, 9_999, 10_001)),
             *(
                 (
                     [coalition, number],
-                    state_rows.Failure(coalition, number, 8, 9, pack([b"\1\2"]), pack(["why"])),
+                    state_rows.StepFailureRow(coalition, number, 8, 9, pack([b"\1\2"]), pack(["why"])),
                 )
                 for number in (9_999, 10_000)
             ),
-            (["production", A, "a day"], state_rows.Dataset("production", A, "a day", "file", "/a")),
-            (["production", A, ""], state_rows.Dataset("production", A, "", "file", "/b")),
+            (["production", A, "a day"], state_rows.DatasetRow("production", A, "a day", "file", "/a")),
+            (["production", A, ""], state_rows.DatasetRow("production", A, "", "file", "/b")),
         ):
             assert store.find(type(row), *key) == row
     assert sql(older, "SELECT peer FROM cursors") == [(f"{PEER} 2",)]
@@ -254,7 +261,7 @@ def test_an_upgrade_tells_the_log_and_systemd_of_its_progress(
         manager.settimeout(5)
         with capture_logs() as lines:
             for _ in range(2):
-                sqlite_store(Readiness(str(place / "notify")), older).close()
+                sqlite_store(SystemdNotifier(str(place / "notify")), older).close()
         assert manager.recv(999) == b"EXTEND_TIMEOUT_USEC=180000000\nSTATUS=upgrading store: 0%"
     percents = [line["percent"] for line in lines if line["event"] == "store_upgrading"]
     assert (percents[0], percents[-1], len(percents)) == (0, 100, 6)

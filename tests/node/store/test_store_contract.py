@@ -14,8 +14,8 @@ import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.node.store.queries import Store
-from comity.node.store.rows import Cursor, Head, IntentRow, RunRow, Withheld, slot_subject
-from comity.node.store.state_rows import Cosigned
+from comity.node.store.rows import FeedCursor, Head, IntentRow, RunRow, WithheldRow, slot_subject
+from comity.node.store.state_rows import CosignedCheckpointRow
 from comity.protocol.errors import LocalProtocolError, StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -93,10 +93,16 @@ def test_a_batch_that_fails_leaves_no_gap_between_leaves(store: Store) -> None:
 
 
 def test_the_rows_of_a_key_come_in_order_and_each_once(store: Store) -> None:
-    b, a, newer = (Cosigned("n", origin, size, 9, b"note") for origin, size in (("b", 1), ("a", 1), ("b", 2)))
-    for row in (b, a, newer, Cosigned("m", "c", 1, 9, b"note")):
+    b, a, newer = (
+        CosignedCheckpointRow("n", origin, size, 9, b"note")
+        for origin, size in (("b", 1), ("a", 1), ("b", 2))
+    )
+    for row in (b, a, newer, CosignedCheckpointRow("m", "c", 1, 9, b"note")):
         store.save(row)
-    assert (store.every(Cosigned, "n"), store.every(Cosigned, "n", last=1)) == ([a, newer], [newer])
+    assert (store.every(CosignedCheckpointRow, "n"), store.every(CosignedCheckpointRow, "n", last=1)) == (
+        [a, newer],
+        [newer],
+    )
 
 
 def test_the_first_copy_stays(store: Store) -> None:
@@ -280,9 +286,9 @@ def test_an_empty_store_has_an_empty_feed_and_an_incarnation(store: Store) -> No
 
 
 def test_cursors_are_kept_per_peer_and_coalition(store: Store) -> None:
-    north, south = Cursor(b"n" * 16, 7), Cursor(b"s" * 16, 8)
+    north, south = FeedCursor(b"n" * 16, 7), FeedCursor(b"s" * 16, 8)
     assert store.cursor("north", COALITION) is None
-    store.set_cursor("north", COALITION, Cursor(b"o" * 16, 99))
+    store.set_cursor("north", COALITION, FeedCursor(b"o" * 16, 99))
     store.set_cursor("north", COALITION, north)
     store.set_cursor("south", COALITION, south)
     assert (store.cursor("north", COALITION), store.cursor("south", COALITION)) == (north, south)
@@ -405,11 +411,11 @@ def test_a_batch_happens_whole_or_not_at_all(store: Store) -> None:
     with failing_batch(store):
         store.put([say("vote", "1", subject=[X])])
         store.vote_once(X, 5, say("vote", "2"))
-        store.set_cursor("north", COALITION, Cursor(b"n" * 16, 1))
+        store.set_cursor("north", COALITION, FeedCursor(b"n" * 16, 1))
         store.save_intent(intent_row(X))
         store.save_run(RunRow("run-1"))
         store.raise_head(Head(COALITION, "a.example/b", "", 1, X))
-        store.save_withheld([Withheld(X, "a.example/b", "min_group_rows", "inst", 3)])
+        store.save_withheld([WithheldRow(X, "a.example/b", "min_group_rows", "inst", 3)])
         assert store.about(X)
     assert store.about(X) == []
     assert store.of_kind("vote") == []
@@ -548,12 +554,12 @@ def test_heads_are_found_by_asset_partition_and_coalition(store: Store) -> None:
 
 
 def test_what_was_withheld_is_known_here_and_in_no_record(store: Store) -> None:
-    def kept(asset: str | None = None, skip: int = 0, limit: int = 9) -> list[Withheld]:
+    def kept(asset: str | None = None, skip: int = 0, limit: int = 9) -> list[WithheldRow]:
         return [row for _, row in store.withheld(asset, skip=skip, limit=limit)]
 
-    row = Withheld(X, "a.example/b", "min_group_rows", "inst", 11, ("4", "10", "33"))
-    other = Withheld(X, "a.example/b", "min_group_rows", "inst", 2, (), "2026")
-    newer = Withheld(Y, "a.example/c", "o", "c", 1)
+    row = WithheldRow(X, "a.example/b", "min_group_rows", "inst", 11, ("4", "10", "33"))
+    other = WithheldRow(X, "a.example/b", "min_group_rows", "inst", 2, (), "2026")
+    newer = WithheldRow(Y, "a.example/c", "o", "c", 1)
     for intent, updated in ((X, 1_000), (Y, 2_000)):
         store.save_intent(IntentRow(intent, "run", "step", b"d", "permitted", b"s", updated))
     store.save_withheld([dataclasses.replace(row, rows=1), other, row, newer])

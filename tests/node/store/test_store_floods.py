@@ -12,7 +12,7 @@ import pytest
 import memory_store
 from comity.node.store import queries
 from comity.node.store.queries import Store, about_of_all
-from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow, Observation, Withheld
+from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow, ObservationRow, WithheldRow
 from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
 from said import MEMBER, say
@@ -58,8 +58,8 @@ def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(store
 def test_old_observations_are_forgotten_and_so_are_too_many(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rows = [Observation(f"a.example/{name}", "r", b"s", at) for name, at in (("c", 9), ("b", 8), ("a", 8))]
-    older = Observation("a.example/c", "q", b"s", 5)
+    rows = [ObservationRow(f"a.example/{name}", "r", b"s", at) for name, at in (("c", 9), ("b", 8), ("a", 8))]
+    older = ObservationRow("a.example/c", "q", b"s", 5)
     for row in (dataclasses.replace(rows[0], updated=1), *rows, older):
         store.save_observation(row)
     assert store.observations() == [rows[0], rows[2], rows[1], older]
@@ -74,7 +74,8 @@ def test_old_observations_are_forgotten_and_so_are_too_many(
 
 def test_withheld_values_are_erased_in_time_and_their_number_stays(store: Store) -> None:
     old, new, lost = (
-        Withheld(intent, "a.example/b", "min_count", "persons", 2, ("1", "3")) for intent in (X, b"y", b"z")
+        WithheldRow(intent, "a.example/b", "min_count", "persons", 2, ("1", "3"))
+        for intent in (X, b"y", b"z")
     )
     for intent, updated in ((X, 1_000), (b"y", 2_000)):
         store.save_intent(IntentRow(intent, "run", "step", b"d", "permitted", b"s", updated))

@@ -23,7 +23,15 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from comity.node.store import database
 from comity.node.store.database import BUSY_MS_MAX
 from comity.node.store.queries import Store
-from comity.node.store.rows import Cursor, Head, IntentRow, Observation, RunRow, Withheld, withheld_of
+from comity.node.store.rows import (
+    FeedCursor,
+    Head,
+    IntentRow,
+    ObservationRow,
+    RunRow,
+    WithheldRow,
+    withheld_of,
+)
 from comity.node.store.tables import SCHEMA
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
@@ -66,18 +74,18 @@ def program(code: str, *arguments: object) -> list[str]:
     return [sys.executable, "-c", prelude + code, *map(str, arguments)]
 
 
-SEEN = Observation("a.example/b", "restrict", b"s", 1_000)
+SEEN = ObservationRow("a.example/b", "restrict", b"s", 1_000)
 
 
 def fill(store: Store) -> None:
     store.put([say("credential", "1"), say("vote", "2", subject=[X])], own=True)
     store.vote_once(X, 5, say("vote", "3"))
     store.start_once(X, "a.example/b", "", 1, say("start", "4"))
-    store.set_cursor(PEER, COALITION, Cursor(b"n" * 16, 7))
+    store.set_cursor(PEER, COALITION, FeedCursor(b"n" * 16, 7))
     store.save_intent(IntentRow(X, "run", "step", b"d", "asking", b"s", 1_000))
     store.save_run(RunRow("run", same=b"s", state=b"held", updated=1_000))
     store.raise_head(Head(COALITION, "a.example/b", "", 1, X))
-    store.save_withheld([Withheld(X, "a.example/b", "o", "c", 1, ("ä", ""))])
+    store.save_withheld([WithheldRow(X, "a.example/b", "o", "c", 1, ("ä", ""))])
     store.save_observation(SEEN)
 
 
@@ -279,7 +287,7 @@ def test_forgotten_values_are_in_no_file(path: Path) -> None:
         return any(b"patient 4711" in file.read_bytes() for file in path.parent.iterdir())
 
     store = Store(path)
-    store.save_withheld([Withheld(X, "a.example/b", "o", "c", 1, ("patient 4711",) * 500)])
+    store.save_withheld([WithheldRow(X, "a.example/b", "o", "c", 1, ("patient 4711",) * 500)])
     store.maintain()
     assert is_on_disk()
     store.forget_withheld(2_000)

@@ -20,7 +20,7 @@ from api_calls import solo, step, submit
 from comity import __version__
 from comity.node.core.peer_requests import answer_peer
 from comity.node.node_dir.config import LogFormat
-from comity.node.telemetry.instrumented_core import WatchedCore
+from comity.node.telemetry.instrumented_core import InstrumentedCore
 from comity.node.telemetry.log_catalog import EVENTS
 from comity.node.telemetry.log_lines import (
     EVENT_LINES,
@@ -30,14 +30,14 @@ from comity.node.telemetry.log_lines import (
     PEER_LINES,
     SEEN_MAX,
     TEXT_MAX,
-    LineBound,
-    RotatedFile,
+    LogFileHandler,
+    RateLimitFilter,
     configure_log,
     lines_dropped,
 )
 from comity.node.telemetry.metrics import Metrics
-from comity.protocol.bodies.execution import Ask
-from comity.protocol.exchange.frames import AskFrame, encode_frame
+from comity.protocol.bodies.execution import VoteRequest
+from comity.protocol.exchange.frames import VoteRequestFrame, encode_frame
 from command_line import comity
 from core_callbacks import DENY_ALL
 from houses import make_member
@@ -55,7 +55,7 @@ class Terminal(io.StringIO):
 
 @contextmanager
 def logging_to(
-    stream: io.StringIO | RotatedFile, level: Any = "debug", shape: LogFormat = "auto"
+    stream: io.StringIO | LogFileHandler, level: Any = "debug", shape: LogFormat = "auto"
 ) -> Generator[None]:
     """The log of a node goes there, inside."""
     root = logging.getLogger()
@@ -235,7 +235,7 @@ def test_words_are_for_terminals_and_no_text_leaves_its_line() -> None:
 
 def test_a_file_that_is_rotated_or_lost_is_begun_anew(tmp_path: Path) -> None:
     path = tmp_path / "node.log"
-    with closing(RotatedFile(path)) as file, logging_to(file):
+    with closing(LogFileHandler(path)) as file, logging_to(file):
         log = structlog.get_logger("comity.node")
         log.info("first")
         path.rename(tmp_path / "node.log.1")
@@ -291,7 +291,7 @@ def line(event: str, **fields: Any) -> logging.LogRecord:
 
 def test_lines_about_one_peer_are_few_and_say_how_many_more_there_were() -> None:
     seconds = 0.0
-    bound = LineBound(lambda: seconds)
+    bound = RateLimitFilter(lambda: seconds)
     written = [bound.filter(line("page_unreadable", peer="a", detail=str(i))) for i in range(1_000)]
     assert written == [True] * PEER_LINES + [False] * (1_000 - PEER_LINES)
     assert bound.dropped == 1_000 - PEER_LINES
@@ -308,7 +308,7 @@ def test_lines_about_one_peer_are_few_and_say_how_many_more_there_were() -> None
 @pytest.mark.slow
 def test_a_day_of_one_peers_garbage_is_about_a_line_a_minute() -> None:
     seconds = 0.0
-    bound = LineBound(lambda: seconds)
+    bound = RateLimitFilter(lambda: seconds)
     written = 0
     for second in range(0, 86_400, 10):
         seconds = float(second)
@@ -317,12 +317,12 @@ def test_a_day_of_one_peers_garbage_is_about_a_line_a_minute() -> None:
 
 
 def test_lines_about_nobody_are_bounded_too() -> None:
-    bound = LineBound(lambda: 0.0)
+    bound = RateLimitFilter(lambda: 0.0)
     assert sum(bound.filter(line("request", path=f"/{i}")) for i in range(2 * EVENT_LINES)) == EVENT_LINES
 
 
 def test_what_is_told_apart_is_bounded() -> None:
-    bound = LineBound(lambda: 0.0)
+    bound = RateLimitFilter(lambda: 0.0)
     for number in range(2 * SEEN_MAX):
         bound.filter(line("peer_up", peer=str(number)))
     assert len(bound._seen) == SEEN_MAX
@@ -335,7 +335,7 @@ async def test_a_member_that_asks_nonsense_without_end_does_not_fill_the_disk(
     """A member's node sends asks that nobody can vote on: each is answered, and the log stays short."""
     world = World()
     node = RunningNode(world[NORTH], None, TrioClock())
-    core = WatchedCore(
+    core = InstrumentedCore(
         Metrics(),
         node.core.identity,
         node.store,
@@ -349,9 +349,9 @@ async def test_a_member_that_asks_nonsense_without_end_does_not_fill_the_disk(
     lines = io.StringIO()
     with logging_to(lines, "info"):
         for number in range(500):
-            body = Ask(salt=b"", intent=bytes(32), t=START + number, epochs=(), relied=())
+            body = VoteRequest(salt=b"", intent=bytes(32), t=START + number, epochs=(), relied=())
             ask = south.write("ask", body, at=START + number, subject=(bytes(32),))
-            answer_peer(core, encode_frame(AskFrame(ask=ask.encoded())), "spiffe://b.example/node/n1")
+            answer_peer(core, encode_frame(VoteRequestFrame(ask=ask.encoded())), "spiffe://b.example/node/n1")
         dropped = lines_dropped()
     told = [json.loads(text) for text in lines.getvalue().splitlines()]
     assert {each["event"] for each in told} == {"ask_declined"}

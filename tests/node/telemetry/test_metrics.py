@@ -11,23 +11,23 @@ import trio
 from prometheus_client import generate_latest
 
 from api_calls import equip, step, submit
-from comity.gossip.transport import Reason, RequestError
+from comity.gossip.transport import RequestError, RequestFailureReason
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry.instrumented_transport import kind_of
-from comity.node.telemetry.metrics import LABEL_VALUES_MAX, Metrics, Tally
+from comity.node.telemetry.metrics import LABEL_VALUES_MAX, LabeledCounter, Metrics
 from comity.node.telemetry.metrics_catalog import GROUPS, METRICS
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.frames import (
-    AskFrame,
-    AskSharesFrame,
     CosignFrame,
     FeedFrame,
     FetchFrame,
     Frame,
     HeadFrame,
     OfferFrame,
-    SharedSlot,
+    SharedPartition,
+    SharesRequestFrame,
+    VoteRequestFrame,
     encode_frame,
 )
 from houses import RunningHouse, found, inhabited, street
@@ -128,7 +128,7 @@ def _labels_are_in_the_catalogue(series: Series) -> None:
 
 def test_values_of_a_label_are_bounded() -> None:
     metrics = Metrics()
-    tally = Tally(metrics.registry, "tally", "A tally.", ("kind", "result"))
+    tally = LabeledCounter(metrics.registry, "tally", "A tally.", ("kind", "result"))
     for number in range(10 * LABEL_VALUES_MAX):
         tally.add(f"kind-{number}", "answered")
     said = parsed(generate_latest(metrics.registry).decode())
@@ -140,8 +140,8 @@ def test_values_of_a_label_are_bounded() -> None:
 @pytest.mark.parametrize(
     ("frame", "kind"),
     [
-        (AskFrame(ask=b"\xa5frame"), "ask"),
-        (AskFrame(ask=b"x", records=(b"y",)), "ask"),
+        (VoteRequestFrame(ask=b"\xa5frame"), "ask"),
+        (VoteRequestFrame(ask=b"x", records=(b"y",)), "ask"),
         (FeedFrame(), "feed"),
         (FeedFrame(after=3), "feed"),
         (FeedFrame(incarnation=b"i"), "feed"),
@@ -150,10 +150,10 @@ def test_values_of_a_label_are_bounded() -> None:
         (HeadFrame(asset="a.example/b"), "head"),
         (HeadFrame(asset="a.example/b", partition="p"), "head"),
         (OfferFrame(records=(b"x",)), "offer"),
-        (AskSharesFrame(), "ask_shares"),
-        (AskSharesFrame(SharedSlot("a.example/b")), "ask_shares"),
-        (AskSharesFrame(SharedSlot("a.example/b", "p")), "ask_shares"),
-        (AskSharesFrame(SharedSlot("a.example/b", "p", bytes(32))), "ask_shares"),
+        (SharesRequestFrame(), "ask_shares"),
+        (SharesRequestFrame(SharedPartition("a.example/b")), "ask_shares"),
+        (SharesRequestFrame(SharedPartition("a.example/b", "p")), "ask_shares"),
+        (SharesRequestFrame(SharedPartition("a.example/b", "p", bytes(32))), "ask_shares"),
         (CosignFrame(), "cosign"),
         (CosignFrame(b"x", b"y", (b"z",)), "cosign"),
     ],
@@ -169,7 +169,7 @@ def test_what_is_no_request_has_no_kind() -> None:
 # The port
 
 
-def set_port(home: Home, where: str) -> None:
+def set_port(home: NodeDirectory, where: str) -> None:
     text = home.config.read_text().replace(
         '# metrics_listen = "127.0.0.1:9464"', f'metrics_listen = "{where}"'
     )
@@ -241,7 +241,7 @@ class SilentTransport:
         task_status.started()
 
     async def request(self, peer: str, payload: bytes, *, timeout_s: float) -> bytes:
-        raise RequestError(Reason.TIMEOUT, peer)
+        raise RequestError(RequestFailureReason.TIMEOUT, peer)
 
     def connected(self) -> frozenset[str]:
         return frozenset()
@@ -254,10 +254,10 @@ class SilentTransport:
 
 
 async def test_why_nobody_answered_is_counted() -> None:
-    from comity.node.telemetry.instrumented_transport import WatchedTransport
+    from comity.node.telemetry.instrumented_transport import InstrumentedTransport
 
     metrics = Metrics()
-    road = WatchedTransport(SilentTransport(), metrics)
+    road = InstrumentedTransport(SilentTransport(), metrics)
     with pytest.raises(RequestError):
         await road.request("spiffe://a.example/node/n1", encode_frame(FeedFrame()), timeout_s=1)
     said = parsed(generate_latest(metrics.registry).decode())

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from comity.node.cli.provenance.lineage import say_lineage
-from comity.node.client.problems import Refused
+from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state.record_lookup import target_of
 from comity.node.store.rows import Head
 from nodes import still
@@ -22,7 +22,7 @@ def test_a_partition_follows_its_asset() -> None:
         core.store.raise_head(Head(core.coalition, f"{NORTH}/plain/a", day, 1, actuation))
     assert {day: target_of(core, f"plain/a@{day}") for day in made} == made
     core.store.raise_head(Head(core.coalition, f"{NORTH}/monthly_counts", "", 1, bytes(32)))
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RequestRefusedError) as refused:
         target_of(core, "montly_counts")
     assert refused.value.hint == f"Did you mean {NORTH}/monthly_counts?"
 

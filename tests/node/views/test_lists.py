@@ -11,11 +11,11 @@ import pytest
 from api_calls import make, released, solo, step, submit
 from audited import run
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.client import FormInvalidError, NodeClient
-from comity.node.client.list_filters import Listed, Selection
+from comity.node.client import InvalidRequestError, NodeClient
+from comity.node.client.list_filters import ListFilter, ListPage
 from comity.node.core.core import CoalitionCore
 from comity.node.views import api_listings, paging
-from comity.node.views.paging import LISTED_MAX, Filter, page_of_records
+from comity.node.views.paging import LISTED_MAX, ResolvedFilter, page_of_records
 from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import AssetRule, Revocation
 from comity.protocol.serialization.envelope import SignedRecord
@@ -51,12 +51,12 @@ def revocation(author: Organization, number: int, at: int) -> SignedRecord:
     )
 
 
-def read_to_end(core: CoalitionCore, wanted: Selection) -> list[str]:
+def read_to_end(core: CoalitionCore, wanted: ListFilter) -> list[str]:
     """The decisions of all pages from a selection on."""
     page = api_listings.decisions(core, wanted)
     found = [row["decision"] for row in page.rows]
     while page.next:
-        page = api_listings.decisions(core, Selection(before=page.next, limit=wanted.limit))
+        page = api_listings.decisions(core, ListFilter(before=page.next, limit=wanted.limit))
         found += [row["decision"] for row in page.rows]
     return found
 
@@ -68,10 +68,10 @@ def test_pages_have_every_entry_once_while_new_ones_arrive() -> None:
     # Several have the same second.
     old = [refusal(world[NORTH], n, START + n // 7) for n in range(LISTED_MAX + 50)]
     core.admit([*old, refusal(world[SOUTH], 0, START)])
-    first = api_listings.decisions(core, Selection(limit=30))
+    first = api_listings.decisions(core, ListFilter(limit=30))
     assert len(first.rows) == 30
     core.admit([refusal(world[NORTH], n, START + 1_000 + n) for n in range(1_000, 1_040)])
-    rest = read_to_end(core, Selection(before=first.next, limit=30))
+    rest = read_to_end(core, ListFilter(before=first.next, limit=30))
     found = [*(row["decision"] for row in first.rows), *rest]
     assert len(found) == len(set(found)) == len(old) + 1
     assert {record.id.hex() for record in old} < set(found)
@@ -82,15 +82,15 @@ def test_the_first_page_leaves_nothing_out_without_a_word() -> None:
     core = still(world, NORTH)
     few = [refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX - 1)]
     core.admit([*few, refusal(world[SOUTH], 0, START)])
-    assert api_listings.decisions(core, Selection()).next == ""
-    assert api_listings.decisions(core, Selection()).left_out == 0
+    assert api_listings.decisions(core, ListFilter()).next == ""
+    assert api_listings.decisions(core, ListFilter()).left_out == 0
     core.admit([refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX, LISTED_MAX + 9)])
-    page = api_listings.decisions(core, Selection())
+    page = api_listings.decisions(core, ListFilter())
     assert len(page.rows) == LISTED_MAX
     assert page.left_out == 9
-    some = Selection(since=START + 10, limit=4)
+    some = ListFilter(since=START + 10, limit=4)
     assert api_listings.decisions(core, some).left_out == LISTED_MAX + 9 - 1 - 10 - 4
-    assert sorted(read_to_end(core, Selection())) == sorted(
+    assert sorted(read_to_end(core, ListFilter())) == sorted(
         record.id.hex() for record in core.store.of_kind("refusal")
     )
 
@@ -106,10 +106,10 @@ def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
     assert not core.admit([*held, *revoked]).rejected
     a, b = (record.id.hex() for record in revoked)
     for wanted, records in (
-        (Selection(asset="a/b"), {a, b}),
-        (Selection(asset="c"), {b}),
-        (Selection(data_class="data-protection-officer"), {b}),
-        (Selection(data_class="data-steward", person="operator/b"), set()),
+        (ListFilter(asset="a/b"), {a, b}),
+        (ListFilter(asset="c"), {b}),
+        (ListFilter(data_class="data-protection-officer"), {b}),
+        (ListFilter(data_class="data-steward", person="operator/b"), set()),
     ):
         assert {row["record"] for row in api_listings.revocations(core, wanted).rows} == records, wanted
 
@@ -131,25 +131,25 @@ def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
     assert governance.bundles[0].policy == anew
 
     def runs(data_class: str) -> list[str]:
-        return [row["run"] for row in api_listings.intents(core, Selection(data_class=data_class)).rows]
+        return [row["run"] for row in api_listings.intents(core, ListFilter(data_class=data_class)).rows]
 
     assert (runs("health"), runs("plain")) == (["run-2", "run-1"], ["run-3"])
-    assert len(api_listings.decisions(core, Selection(data_class="health")).rows) == 1
-    assert api_listings.decisions(core, Selection(data_class="plain")).rows == []
+    assert len(api_listings.decisions(core, ListFilter(data_class="health")).rows) == 1
+    assert api_listings.decisions(core, ListFilter(data_class="plain")).rows == []
 
 
-def of_both_kinds(core: CoalitionCore, wanted: Selection) -> Listed:
+def of_both_kinds(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     """A list of records of two kinds, as that of decisions is."""
 
     def row(record: SignedRecord) -> object:
         return {"record": record.id.hex(), "member": record.header.member}
 
-    return page_of_records(core, ("refusal", "revocation"), Filter.of(core, wanted), row)
+    return page_of_records(core, ("refusal", "revocation"), ResolvedFilter.of(core, wanted), row)
 
 
 @pytest.mark.parametrize("entries", [of_both_kinds, api_listings.revocations])
 def test_all_pages_together_have_every_entry_of_each_member_once(
-    entries: Callable[[CoalitionCore, Selection], Listed], monkeypatch: pytest.MonkeyPatch
+    entries: Callable[[CoalitionCore, ListFilter], ListPage], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first page goes further back for a member that published nothing for long."""
     monkeypatch.setattr(paging, "LISTED_MAX", 20)
@@ -163,18 +163,18 @@ def test_all_pages_together_have_every_entry_of_each_member_once(
         return taken_back if entries is api_listings.revocations else [*taken_back, *refused]
 
     old = [*written(NORTH, 1, START), *written(SOUTH, 30, START), *written(INSTITUTE, 30, START + 5_000)]
-    page = entries(core, Selection())
+    page = entries(core, ListFilter())
     assert {row["member"] for row in page.rows} == {NORTH, SOUTH, INSTITUTE}
     found = [row["record"] for row in page.rows]
     written(SOUTH, 40, START + 9_000)
     while page.next:
-        page = entries(core, Selection(before=page.next))
+        page = entries(core, ListFilter(before=page.next))
         found += [row["record"] for row in page.rows]
     assert sorted(found) == sorted(record.id.hex() for record in old)
 
 
-async def listed(house: RunningHouse, name: str, **chosen: object) -> Listed:
-    selection = Selection(**chosen)
+async def listed(house: RunningHouse, name: str, **chosen: object) -> ListPage:
+    selection = ListFilter(**chosen)
     return await house.ask(partial(NodeClient.listed, name=name, chosen=selection), "reader")
 
 
@@ -216,9 +216,9 @@ async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: 
         ]
         assert sorted(row["intent"] for row in some) == sorted(row["intent"] for row in permitted)
         assert (await listed(house, "credentials", outcome="revoked")).rows == []
-        with pytest.raises(FormInvalidError):
+        with pytest.raises(InvalidRequestError):
             await listed(house, "decisions", before="yesterday")
-        with pytest.raises(FormInvalidError, match="refusd") as unknown:
+        with pytest.raises(InvalidRequestError, match="refusd") as unknown:
             await listed(house, "intents", outcome="refusd")
         assert "execute, restrict, refuse, defer, asking" in unknown.value.hint
 

@@ -10,7 +10,7 @@ import trio.testing
 from rich.console import Console
 
 from comity.node.cli.provenance import lineage as cli_lineage
-from comity.node.client.list_filters import Selection
+from comity.node.client.list_filters import ListFilter
 from comity.node.core.core import CoalitionCore
 from comity.node.views import api_listings
 from comity.node.views import lineage as ancestry
@@ -86,11 +86,11 @@ async def test_the_pages_of_a_lineage_have_every_version_once(autojump_clock: tr
     async with running(world) as nodes:
         north = nodes[NORTH]
         made = await chain(north, world, 250)
-        page = api_listings.lineage(north.core, made[-1], Selection(asset="plain/*"))
+        page = api_listings.lineage(north.core, made[-1], ListFilter(asset="plain/*"))
         assert (len(page["actuations"]), page["left_out"], page["complete"]) == (200, 50, False)
-        rest = api_listings.lineage(north.core, made[-1], Selection(asset="plain/*", before=page["next"]))
+        rest = api_listings.lineage(north.core, made[-1], ListFilter(asset="plain/*", before=page["next"]))
         assert (len(rest["actuations"]), rest["left_out"], rest["next"]) == (50, 0, "")
         found = [row["actuation"] for row in (*page["actuations"], *rest["actuations"])]
         assert found == [each.hex() for each in reversed(made)]
         for nothing in ({"asset": "x"}, {"outcome": "restrict"}, {"member": SOUTH}, {"data_class": "x"}):
-            assert api_listings.lineage(north.core, made[-1], Selection(**nothing))["actuations"] == []
+            assert api_listings.lineage(north.core, made[-1], ListFilter(**nothing))["actuations"] == []

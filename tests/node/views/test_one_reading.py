@@ -17,7 +17,7 @@ from api_calls import approver, make, solo, step, submit
 from audited import asked_again, rows_of, run
 from comity.attestation.bundles.offline import read_unpinned
 from comity.attestation.evaluation.lineage import actuation_problem
-from comity.node.client import ActuationForm, OutputForm, StartForm
+from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
 from comity.node.intents.execution.masking_lineage import obligations_of
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
@@ -66,7 +66,7 @@ async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_pe
         key = place / "anna.pem"
         officer = ("--key", key, "--credential", await approver(house, key, "data-protection-officer"))
         await make(house, await submit(house, step("patients", purpose="care")), b"patients")
-        outputs = [OutputForm("export", columns=declared)]
+        outputs = [OutputSpec("export", columns=declared)]
         answer = await submit(house, step("export", "patients", outputs=outputs, purpose="care"))
         await make(house, answer, b"without names", withheld=["name"])
         await run(house, "approve", answer.intent, *officer, "--yes")
@@ -109,15 +109,15 @@ async def test_a_partition_is_read_by_its_own_claim(place: Path, services: list)
     async with solo(place, policy=POLICY) as house:
         await make(house, await submit(house, step("patients", purpose="care")), b"patients")
         outputs = [
-            OutputForm("blurred", "with", ["name", "days"]),
-            OutputForm("blurred", "without", ["days"]),
+            OutputSpec("blurred", "with", ["name", "days"]),
+            OutputSpec("blurred", "without", ["days"]),
         ]
         answer = await submit(house, step("blurred", "patients", outputs=outputs, purpose="care"))
         core, obligations = services[0].core, {}
         for output in answer.outputs:
-            start = StartForm(answer.intent, "blurred", partition=output.partition)
+            start = StartRequest(answer.intent, "blurred", partition=output.partition)
             started = await house.ask(methodcaller("start", start))
-            form = ActuationForm(
+            form = MaterializationRequest(
                 answer.intent, started.start, "blurred", "ab" * 32, 1, "text/csv", output.partition
             )
             version = bytes.fromhex((await house.ask(methodcaller("actuate", form))).actuation)

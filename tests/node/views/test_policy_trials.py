@@ -8,17 +8,17 @@ import pytest
 
 from comity.attestation.state_machines.releases import release
 from comity.node.client.governance_schemas import (
-    DecisionTrialAnswer,
-    DecisionTrialForm,
-    DraftForm,
+    DecisionTrialRequest,
+    DecisionTrialResponse,
+    DraftPolicies,
     OutdatedAsset,
 )
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import ContextForm, OutputForm, StepForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import OutputSpec, StepMeasurement, StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.outgoing import OutgoingAsk
+from comity.node.core.outgoing import OutgoingVoteRequest
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.views.policy_trials import PAGE_DECISIONS, drafted, try_decisions
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Release
 from comity.protocol.limits import INT_MAX
@@ -35,28 +35,28 @@ STRICT = """
 forbid(principal, action == Action::"include", resource is Column) when { resource.column_class == "hidden" };
 """
 DIGEST = sha256(b"code").hex()
-CONTEXT = ContextForm("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
+CONTEXT = StepMeasurement("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
 
 
-def draft(policy: Policy) -> DraftForm:
-    return DraftForm([base64.b64encode(encode(policy)).decode()])
+def draft(policy: Policy) -> DraftPolicies:
+    return DraftPolicies([base64.b64encode(encode(policy)).decode()])
 
 
 def decide(core: CoalitionCore, world: World, output: str) -> None:
     """A step that this organization decides alone."""
     credential = world[NORTH].credentials["automation/main"][1].id
-    form = StepForm("dagster", "run", output, "job", DIGEST, outputs=[OutputForm(output)], context=CONTEXT)
-    decisions.submit(core, form, Defaults("care", credential))
+    form = StepRequest("dagster", "run", output, "job", DIGEST, outputs=[OutputSpec(output)], context=CONTEXT)
+    decisions.submit(core, form, StepDefaults("care", credential))
     for message in core.drain():
-        if isinstance(message, OutgoingAsk):
+        if isinstance(message, OutgoingVoteRequest):
             core.vote_for_self(message)
     core.drain()
 
 
-def all_pages(core: CoalitionCore, policy: Policy, since: int = 0) -> list[DecisionTrialAnswer]:
-    pages = [try_decisions(core, DecisionTrialForm(draft(policy), since))]
+def all_pages(core: CoalitionCore, policy: Policy, since: int = 0) -> list[DecisionTrialResponse]:
+    pages = [try_decisions(core, DecisionTrialRequest(draft(policy), since))]
     while pages[-1].next:
-        pages.append(try_decisions(core, DecisionTrialForm(draft(policy), since, pages[-1].next)))
+        pages.append(try_decisions(core, DecisionTrialRequest(draft(policy), since, pages[-1].next)))
     return pages
 
 
@@ -139,19 +139,19 @@ def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> Non
 @pytest.mark.parametrize(
     ("form", "message"),
     [
-        (DraftForm([]), "at least one policy"),
-        (DraftForm(["%"]), "Invalid policy body"),
-        (DraftForm([base64.b64encode(b"\x80").decode()]), "Invalid policy body"),
+        (DraftPolicies([]), "at least one policy"),
+        (DraftPolicies(["%"]), "Invalid policy body"),
+        (DraftPolicies([base64.b64encode(b"\x80").decode()]), "Invalid policy body"),
         (draft(policy_body("permit everything;")), "policy rules"),
-        (DraftForm(draft(policy_body()).policies, "AAAA"), "Invalid taxonomy body"),
+        (DraftPolicies(draft(policy_body()).policies, "AAAA"), "Invalid taxonomy body"),
     ],
 )
-def test_what_is_not_a_draft_is_refused(form: DraftForm, message: str) -> None:
+def test_what_is_not_a_draft_is_refused(form: DraftPolicies, message: str) -> None:
     core = still(World((NORTH,)), NORTH)
-    with pytest.raises(Refused, match=message):
+    with pytest.raises(RequestRefusedError, match=message):
         drafted(core, form)
-    with pytest.raises(Refused, match="must be the `next` value"):
-        try_decisions(core, DecisionTrialForm(draft(policy_body()), before="permit x"))
+    with pytest.raises(RequestRefusedError, match="must be the `next` value"):
+        try_decisions(core, DecisionTrialRequest(draft(policy_body()), before="permit x"))
 
 
 def test_assets_that_the_draft_does_not_allow_as_they_are_are_named() -> None:
@@ -166,7 +166,7 @@ def test_assets_that_the_draft_does_not_allow_as_they_are_are_named() -> None:
     core.admit([record.record for record in holdings.about(version.id)])
 
     def outdated(policy: Policy) -> list[OutdatedAsset]:
-        answer = try_decisions(core, DecisionTrialForm(draft(policy), since=INT_MAX))
+        answer = try_decisions(core, DecisionTrialRequest(draft(policy), since=INT_MAX))
         assert (answer.judged, answer.others) == (0, [])
         return answer.outdated
 

@@ -10,16 +10,16 @@ import pytest
 import trio
 
 import nodes as nodes_of_tests
-from comity.node.client.audit_mode_file import Observed
-from comity.node.client.governance_schemas import ReleaseForm
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import StartForm, TermForm
-from comity.node.derived_state.audit_mode_outcomes import Seen
+from comity.node.client.audit_mode_file import AuditModePatterns
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import CodedReason, StartRequest
+from comity.node.derived_state.audit_mode_outcomes import AuditModeOutcome
 from comity.node.intents.execution import starts
 from comity.node.intents.execution.copies import releasable_to
-from comity.node.store.rows import Observation
+from comity.node.store.rows import ObservationRow
 from comity.node.views.uses import Period, made_from, uses
-from comity.protocol.bodies.execution import Content, Item, ItemClass
+from comity.protocol.bodies.execution import Content, OutputPartition, PartitionGroup
 from comity.protocol.serialization.body_decoding import decode_body
 from nodes import RunningNode, running, still
 from stories import permit_of
@@ -63,7 +63,7 @@ async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: obj
         await make(north, world, "plain/d", A, run="4")
         # This step could read its input, and then failed.
         failed = await asked(north, world, "plain/e", A, run="5")
-        starts.start(north.core, StartForm(failed.intent, "plain/e"))
+        starts.start(north.core, StartRequest(failed.intent, "plain/e"))
         # These never ran: one was not begun, and one was refused.
         await asked(north, world, "plain/f", A, run="6")
         assert (await asked(north, world, "forbidden/x", A, run="7")).outcome == "refuse"
@@ -93,7 +93,7 @@ async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: obj
             ("plain/a@monday", "is not partitioned"),
             (failed.intent, "record show"),
         ):
-            with pytest.raises(Refused) as wrong:
+            with pytest.raises(RequestRefusedError) as wrong:
                 who(north, name)
             assert hint in wrong.value.hint, name
 
@@ -123,9 +123,11 @@ async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: 
         second = await make(nodes[NORTH], world, "plain/a", run="2")
         for version, member in ((first, SOUTH), (second, SOUTH), (second, "*")):
             for _ in range(2):
-                assert releasable_to(north, version, ReleaseForm(version.hex(), member, copying=True)).record
+                assert releasable_to(
+                    north, version, ReleaseRequest(version.hex(), member, copying=True)
+                ).record
         # A question alone is no copy.
-        releasable_to(north, first, ReleaseForm(first.hex(), INSTITUTE))
+        releasable_to(north, first, ReleaseRequest(first.hex(), INSTITUTE))
         answer = said(uses(north, "plain/a", EVER))
         copies = [(each["to"], each["generation"], each["actuation"]) for each in answer["copies"]]
         assert sorted(copies) == [("*", 2, second.hex()), (SOUTH, 1, first.hex()), (SOUTH, 2, second.hex())]
@@ -149,12 +151,12 @@ async def test_the_answer_names_what_no_record_tells(
         await make(north, world, "plain/a")
         await make(north, world, "plain/b", "plain/a")
         assert said(uses(north.core, "plain/a", EVER))["unknown"] == []
-        monkeypatch.setattr(north.core, "observed", lambda: Observed((f"{NORTH}/plain/**",)))
+        monkeypatch.setattr(north.core, "observed", lambda: AuditModePatterns((f"{NORTH}/plain/**",)))
         (observed,) = said(uses(north.core, "plain/a", EVER))["unknown"]
         assert observed == "plain/a is in audit mode, so there is no record of who read it."
         for asset, source in (("plain/x", "plain/raw"), ("plain/y", "plain/a")):
-            seen = Seen("execute", TermForm(""), inputs=[f"{NORTH}/{source}"])
-            row = Observation(f"{NORTH}/{asset}", seen.reason, msgspec.json.encode(seen), START)
+            seen = AuditModeOutcome("execute", CodedReason(""), inputs=[f"{NORTH}/{source}"])
+            row = ObservationRow(f"{NORTH}/{asset}", seen.reason, msgspec.json.encode(seen), START)
             north.core.store.save_observation(row)
         (observed,) = said(uses(north.core, "plain/a", EVER))["unknown"]
         assert observed.startswith("Steps in audit mode read plain/a and wrote plain/y.")
@@ -162,7 +164,7 @@ async def test_the_answer_names_what_no_record_tells(
         assert who(north, "plain/raw") == []
         (observed,) = said(uses(north.core, "plain/a", Period(START + 1)))["unknown"]
         assert observed == "plain/a is in audit mode, so there is no record of who read it."
-        monkeypatch.setattr(north.core, "observed", lambda: Observed((f"{NORTH}/other/**",)))
+        monkeypatch.setattr(north.core, "observed", lambda: AuditModePatterns((f"{NORTH}/other/**",)))
         (elsewhere,) = said(uses(north.core, "plain/b", EVER))["unknown"]
         assert "Steps are not recorded if they write only assets that are in audit mode" in elsewhere
         assert len(who(north, "plain/a")) == 1
@@ -178,8 +180,8 @@ def test_renewed_credentials_count_as_one_and_unbound_versions_are_counted() -> 
     renewed = north.owner.write("credential", body, START - 400, name="renewed")
     world.tell(renewed)
     for number, credential in enumerate((first, renewed), 1):
-        item = Item(generation=number)
-        group = ItemClass(asset=f"{NORTH}/plain/b", items=(item,), inputs=(made.id,), reversible=True)
+        item = OutputPartition(generation=number)
+        group = PartitionGroup(asset=f"{NORTH}/plain/b", items=(item,), inputs=(made.id,), reversible=True)
         intent = north.intent(groups=(group,), run=f"run-{number}", credential=credential.id)
         north.actuate(permit_of(world, intent))
     core.admit([record.record for record in north.holdings.state.of_kind("credential")])

@@ -17,15 +17,15 @@ from comity.node.cli.decisions.why import permit_use
 from comity.node.cli.decisions.why_asset_states import failures_of
 from comity.node.cli.terminal.formatting import when
 from comity.node.client import (
-    CheckForm,
-    ContextForm,
-    DiscardForm,
+    CheckRequest,
+    CodedReason,
+    DiscardRequest,
     NodeClient,
-    OutputForm,
-    RefusalForm,
-    StartForm,
-    TermForm,
-    VerificationForm,
+    OutputSpec,
+    RefusalRequest,
+    StartRequest,
+    StepMeasurement,
+    VerificationRequest,
 )
 from comity.node.messages.reason_text import TO_RECOGNISE
 from comity.protocol.serialization.identifiers import sha256
@@ -36,7 +36,7 @@ from world import NORTH, SOUTH, policy_body
 pytestmark = pytest.mark.slow_file
 
 DIGEST = sha256(b"measured").hex()
-CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
+CONTEXT = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
 
 
 async def test_an_asset_is_explained_by_its_part_of_a_decision(house):
-    outputs = [OutputForm(name, media_type="text/csv") for name in ("plain/a", "forbidden/x")]
+    outputs = [OutputSpec(name, media_type="text/csv") for name in ("plain/a", "forbidden/x")]
     await submit(house, step("many", outputs=outputs))
     refused = (await asked(house, "forbidden/x")).output
     assert ": refused" in refused
@@ -107,8 +107,10 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
     kept = 5
     monkeypatch.setattr("comity.node.core.core.REFUSALS_MAX", kept)
 
-    def refusal(number: int) -> RefusalForm:
-        return RefusalForm(f"run-{number}", "released", ["released"], f"sentence {number}", ["not_a_table"])
+    def refusal(number: int) -> RefusalRequest:
+        return RefusalRequest(
+            f"run-{number}", "released", ["released"], f"sentence {number}", ["not_a_table"]
+        )
 
     async with solo(place) as house:
         for number in range(kept + 3):
@@ -123,13 +125,13 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
         assert "\n    comity cause not_a_table\n" in text
         await released(house)
         assert (await told(house, "released"))["refused"] == []
-        copy = RefusalForm("run-1", "released", ["released"], "no copy", ["copy_not_agreed"])
+        copy = RefusalRequest("run-1", "released", ["released"], "no copy", ["copy_not_agreed"])
         await house.ask(partial(NodeClient.refused, form=copy))
         text = (await asked(house, "run-1")).output
         assert "A copy was withheld from partners at " in text
         assert "in your code location" not in text
         for code in ("lineage_missing", "input_without_lineage"):
-            form = RefusalForm(f"run-{code}", "report", ["report"], "no record", [code])
+            form = RefusalRequest(f"run-{code}", "report", ["report"], "no record", [code])
             await house.ask(partial(NodeClient.refused, form=form))
             assert "with `comity adopt`" in " ".join((await asked(house, form.run)).output.split())
 
@@ -273,7 +275,7 @@ async def test_a_permit_that_nothing_was_made_under(house):
     expires = each["decision"]["expires"]
     assert f": permitted, and must start before {when(expires)}" in text
     assert permit_use(each, expires) == f"but the permit expired at {when(expires)}"
-    await house.ask(lambda client: client.start(StartForm(answer.intent, "patients")))
+    await house.ask(lambda client: client.start(StartRequest(answer.intent, "patients")))
     text = (await asked(house, "patients", "--full")).output
     assert "started: clinic-north.example/patients, attempt 1" in text
     assert "no record of the step starting" not in text
@@ -287,11 +289,11 @@ async def test_a_permit_that_nothing_was_made_under(house):
 async def test_a_step_that_failed_is_told_only_what_mends_it(house):
     await make(house, await submit(house, step("patients", purpose="survival_study")), b"a")
     answer = await submit(house, step("released", "patients", purpose="survival_study"))
-    begin = StartForm(answer.intent, "released")
+    begin = StartRequest(answer.intent, "released")
     started = await house.ask(partial(NodeClient.start, form=begin))
     assert "No action is needed, because Comity filters" in (await asked(house, "released", "--full")).output
     words = "the permit asks for min_group_rows of 'inst', and the table has no such column"
-    form = RefusalForm("run-1", "released", ["released"], words, ["obligation_column_missing"])
+    form = RefusalRequest("run-1", "released", ["released"], words, ["obligation_column_missing"])
     await house.ask(partial(NodeClient.refused, form=form))
     for what in ("released", "run-1", answer.intent):
         text = (await asked(house, what, "--full")).output
@@ -304,8 +306,8 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
         assert "rerun the step" not in text
     (each,) = (await told(house, answer.intent))["intents"]
     assert not failures_of(each, [])
-    why = [TermForm("check_failed")]
-    gone = DiscardForm(answer.intent, started.start, "released", DIGEST, 1, "text/csv", why)
+    why = [CodedReason("check_failed")]
+    gone = DiscardRequest(answer.intent, started.start, "released", DIGEST, 1, "text/csv", why)
     await house.ask(partial(NodeClient.discard, form=gone))
     (each,) = (await told(house, answer.intent))["intents"]
     assert failures_of(each, [])
@@ -313,10 +315,10 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
 
 @pytest.mark.quick
 async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(house):
-    outputs = [OutputForm(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
+    outputs = [OutputSpec(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
     answer = await submit(house, step("both", outputs=outputs))
     first, second = (replace(answer, outputs=[output]) for output in answer.outputs)
-    await house.ask(lambda client: client.start(StartForm(answer.intent, second.outputs[0].asset)))
+    await house.ask(lambda client: client.start(StartRequest(answer.intent, second.outputs[0].asset)))
     await make(house, first, b"a")
     assert ": permitted, and written in part " in (await asked(house, answer.intent)).output
     await make(house, second, b"b")
@@ -370,7 +372,7 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
 
 async def test_of_several_partitions_one_is_named(house):
     for key in ("2026-01-01", "2026-01-02"):
-        form = step("plain/day", outputs=[OutputForm("plain/day", key)], run=f"run-{key}", context=CONTEXT)
+        form = step("plain/day", outputs=[OutputSpec("plain/day", key)], run=f"run-{key}", context=CONTEXT)
         answer = await submit(house, form)
         assert answer.outcome == "execute"
         await make_partition(house, answer.intent, key)
@@ -384,10 +386,12 @@ async def test_of_several_partitions_one_is_named(house):
 
 
 async def make_partition(house: RunningHouse, intent: str, key: str) -> None:
-    from comity.node.client import ActuationForm
+    from comity.node.client import MaterializationRequest
 
-    started = await house.ask(lambda client: client.start(StartForm(intent, "plain/day", key)))
-    made = ActuationForm(intent, started.start, "plain/day", sha256(key.encode()).hex(), 3, "text/csv", key)
+    started = await house.ask(lambda client: client.start(StartRequest(intent, "plain/day", key)))
+    made = MaterializationRequest(
+        intent, started.start, "plain/day", sha256(key.encode()).hex(), 3, "text/csv", key
+    )
     await house.ask(lambda client: client.actuate(made))
 
 
@@ -457,7 +461,7 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(house):
     answer = await submit(house, step("plain/b", "plain/a", run="run-2"))
     await make(house, answer, b"b")
     assert "tainted" not in (await asked(house, "plain/b")).output
-    failed = VerificationForm("plain/a", "failed", checks=[TermForm("row_count_wrong")])
+    failed = VerificationRequest("plain/a", "failed", checks=[CodedReason("row_count_wrong")])
     await house.ask(lambda client: client.verify_version(failed), "operator")
     credential = (await told(house, "plain/b"))["intents"][0]["intent"]["body"]["credential"]
     revoke = partial(comity, "credential", "revoke", credential, "--home", house.home.path)
@@ -477,7 +481,7 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(house):
 async def test_a_refusal_names_the_input_and_the_check_that_caused_it(house):
     await make(house, await submit(house, step("plain/a")), b"a")
     made = (await told(house, "plain/a"))["actuation"]
-    failed = CheckForm("plain/a", made, "row_count", passed=False)
+    failed = CheckRequest("plain/a", made, "row_count", passed=False)
     assert (await house.ask(lambda client: client.check(failed))).counts
     refused = await submit(house, step("plain/b", "plain/a", run="run-2"))
     (cause,) = refused.causes

@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from api_calls import WAYS_FOR_CARE, found_wrong, make, solo, step, submit
-from comity.node.cli.decisions.why_asset_states import State, Verdict
+from comity.node.cli.decisions.why_asset_states import AssetState, AssetSummary
 from comity.node.cli.decisions.why_summary import _column_line
-from comity.node.client import ColumnNoteForm, NodeClient, OutputForm, RefusalForm, StartForm
+from comity.node.client import ColumnAnnotationSpec, NodeClient, OutputSpec, RefusalRequest, StartRequest
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
 from houses import RunningHouse
@@ -70,7 +70,7 @@ async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> Non
         assert await first(house, "out/a.email") == (
             f"The permit for out/a drops the column email: {BECAUSE} No write has been recorded."
         )
-        await house.ask(lambda client: client.start(StartForm(answer.intent, "out/a")))
+        await house.ask(lambda client: client.start(StartRequest(answer.intent, "out/a")))
         assert "its step has started, but no write has been recorded" in await first(house, "out/a")
         written = replace(answer.outputs[0], columns=["patient_id", "ward", "days"])
         await make(house, replace(answer, outputs=[written]), b"a", withheld=["email"])
@@ -93,15 +93,15 @@ async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> Non
 
 
 async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
-    renamed = OutputForm(
-        "cleaned", columns=["contact", "days"], column_notes=[ColumnNoteForm("contact", [], ["email"])]
+    renamed = OutputSpec(
+        "cleaned", columns=["contact", "days"], column_notes=[ColumnAnnotationSpec("contact", [], ["email"])]
     )
     async with solo(place, policy=POLICY) as house:
         await make(house, await submit(house, step("patients", purpose="care")), b"patients")
         await make(
             house, await submit(house, step("cleaned", "patients", purpose="care", outputs=[renamed])), b"c"
         )
-        outputs = [OutputForm("out/b", columns=["contact", "days"])]
+        outputs = [OutputSpec("out/b", columns=["contact", "days"])]
         await make(
             house, await submit(house, step("out/b", "cleaned", purpose="care", outputs=outputs)), b"b"
         )
@@ -115,7 +115,7 @@ async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
 
 
 async def test_each_replaced_column_names_its_own_rule(place: Path) -> None:
-    outputs = [OutputForm("blurred", columns=["patient_id", "ward", "days"])]
+    outputs = [OutputSpec("blurred", columns=["patient_id", "ward", "days"])]
     async with solo(place, policy=POLICY) as house:
         await make(house, await submit(house, step("blurred", purpose="care", outputs=outputs)), b"b")
         assert (await first(house, "blurred")).startswith(
@@ -151,7 +151,7 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
         )
         await make(house, await submit(house, step("plain/b", run="run-5", purpose="survival_study")), b"b")
         await submit(house, step("plain/b", run="run-6", purpose="survival_study"))
-        form = RefusalForm("run-6", "plain/b", ["plain/b"], "a str is no table", ["not_a_table"])
+        form = RefusalRequest("run-6", "plain/b", ["plain/b"], "a str is no table", ["not_a_table"])
         await house.ask(partial(NodeClient.refused, form=form))
         assert await first(house, "run-6") == (
             "Run run-6: The step for plain/b failed after it was permitted: a str is no table."
@@ -162,5 +162,5 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
 
 
 def test_an_absent_column_may_be_among_those_that_a_record_only_counts():
-    verdict = Verdict("orders", "orders", State.WRITTEN, columns=("days",), unnamed=2)
+    verdict = AssetSummary("orders", "orders", AssetState.WRITTEN, columns=("days",), unnamed=2)
     assert "one of the withheld columns whose names are not recorded" in _column_line(verdict, "email")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.node.store.rows import DAY_S, IntentRow, Withheld
+from comity.node.store.rows import DAY_S, IntentRow, WithheldRow
 from comity.node.views.withheld_values import PAGE_ROWS, withheld_page
 from comity.protocol.serialization.identifiers import sha256
 from nodes import still
@@ -18,7 +18,7 @@ def test_no_entry_is_left_out_between_pages_and_old_values_are_erased() -> None:
             IntentRow(intent, "run", "step", b"", "permitted", b"", START - number * DAY_S)
         )
         values = long if number < 20 else ("1",)
-        core.store.save_withheld([Withheld(intent, f"{NORTH}/monthly", "min_count", "persons", 3, values)])
+        core.store.save_withheld([WithheldRow(intent, f"{NORTH}/monthly", "min_count", "persons", 3, values)])
     pages = [withheld_page(core, 30, "monthly")]
     while pages[-1]["next"]:
         pages.append(withheld_page(core, 30, "monthly", pages[-1]["next"]))

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from comity.attestation.evaluation.weighting import combine
-from comity.node.client.problems import Refused
-from comity.node.client.step_schemas import ContextForm
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import StepMeasurement
 from comity.node.intents.deciding import decisions
 from comity.node.views import evaluation_traces as workings
 from comity.node.views import intents_and_decisions
@@ -54,7 +54,7 @@ def working(node: RunningNode, named: str) -> list[Any]:
 
 @pytest.mark.slow
 async def test_equal_votes_have_one_working(autojump_clock, world, north):
-    context = ContextForm("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
+    context = StepMeasurement("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
     answer = await submit(north, world, step("plain/a", context=context))
     (said,) = working(north, answer.permit)
     assert said["computed"]
@@ -197,7 +197,7 @@ async def test_another_engines_vote_is_said_to_be_one(autojump_clock, world, nor
 
 async def test_without_an_erased_body_there_is_no_working(autojump_clock, world, north):
     """Until then it can be computed; afterwards it says what is gone, and asks nobody for it."""
-    context = ContextForm("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
+    context = StepMeasurement("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
     answer = await submit(north, world, step("plain/a", context=context))
     (evidence,) = north.store.about(bytes.fromhex(answer.intent), "attestation")
     north.store.lose_body(evidence.id)
@@ -227,7 +227,7 @@ async def test_what_others_hold_is_fetched(autojump_clock, world, nodes):
 async def test_an_id_without_votes_is_not_found(autojump_clock, world, nodes):
     credential = world[NORTH].credentials["automation/main"][1]
     for named in (bytes(32), credential.id):
-        with pytest.raises(Refused) as excinfo:
+        with pytest.raises(RequestRefusedError) as excinfo:
             workings.round_of(nodes[NORTH].core, named)
         assert excinfo.value.code == "not_found"
     assert workings.missing_for(nodes[NORTH].core, credential.id) == ()

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.client.step_schemas import CheckForm
+from comity.node.client.step_schemas import CheckRequest
 from comity.node.intents.execution import verifications
-from comity.node.notify.notifications import IntentChanges, situation
+from comity.node.notify.notifications import IntentChangeDetector, situation
 from comity.node.views import invalidated_versions, version_reports
 from comity.node.views.invalidated_versions import own_wrong, wrong_version
 from comity.node.views.why import why
@@ -25,7 +25,7 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
     async with running(world) as nodes:
         north, institute, south = nodes[NORTH], nodes[INSTITUTE], nodes[SOUTH]
         first, second, b, c = await chain(nodes, world)
-        tellers = {name: IntentChanges() for name in (NORTH, INSTITUTE, SOUTH, BOARD)}
+        tellers = {name: IntentChangeDetector() for name in (NORTH, INSTITUTE, SOUTH, BOARD)}
 
         def news(node: RunningNode) -> list[tuple[str, Any]]:
             teller = tellers[node.name]
@@ -75,7 +75,7 @@ async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump_clock
         north = nodes[NORTH]
         a = await make(north, world, "plain/a")
         assert why(north.core, A)["wrong"] is None
-        form = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
+        form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
         await north.service.call(lambda: verifications.checked(north.core, form))
         told = why(north.core, A)["wrong"]
         assert (told["state"], told["causes"][0]["message"]) == (
@@ -136,7 +136,7 @@ async def test_praise_pushes_out_nothing_that_counts(autojump_clock, monkeypatch
     async with running(world) as nodes:
         north = nodes[NORTH]
         a = await make(north, world, "plain/a")
-        form = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
+        form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
         await north.service.call(lambda: verifications.checked(north.core, form))
         for later in (1, 2, 3):
             await mark(north, a, "passed", later)

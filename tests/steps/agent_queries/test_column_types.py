@@ -16,12 +16,12 @@ import pyarrow as pa
 import pytest
 
 from agents import POLICY, RULES, agent, put, serving
-from comity.node.client import PermittedOutput, ReadAnswer, TermForm
+from comity.node.client import CodedReason, PermittedOutput, ReadResponse
 from comity.node.client.permit_values import PermitValues
-from comity.node.client.runner_pipe import Opened
-from comity.steps.agent_queries.column_types import ColumnTypes, result_in
+from comity.node.client.runner_pipe import ExtractTableSpec
+from comity.steps.agent_queries.column_types import ExtractTypeConverter, result_in
 from comity.steps.agent_queries.sandbox import RESULT, Sandbox
-from comity.steps.agent_queries.sources import WantedPartition, sources_at, table_in
+from comity.steps.agent_queries.sources import PartitionLookup, sources_at, table_in
 from comity.steps.enforcement.restriction import restricted
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.disk.asset_folder import read_file
@@ -45,7 +45,7 @@ class Extract:
     def __init__(self, folder: Path, *partitions: object, permitted: PermittedOutput = ALL) -> None:
         self.folder, self.files = folder / str(uuid.uuid4()), []
         self.folder.mkdir()
-        types = ColumnTypes(permitted)
+        types = ExtractTypeConverter(permitted)
         for partition in map(types.taken, partitions):
             self.files.append(str(self.folder / f"{len(self.files)}.parquet"))
             kept = restricted(
@@ -202,7 +202,7 @@ def test_a_category_without_rows_changes_no_comparison(tmp_path: Path, plain: An
 
 
 def test_no_type_names_a_category_of_rows_that_were_left_out(tmp_path: Path) -> None:
-    flagged = [TermForm("without_flagged", {"column": "gone"})]
+    flagged = [CodedReason("without_flagged", {"column": "gone"})]
     table = risks(*RISKS).assign(gone=[False, True, False])
     extract = Extract(tmp_path, table, permitted=permit_of(ALL.asset, [], flagged))
     assert extract.rows("SELECT DISTINCT enum_range(x) FROM t") == [("[low, high]",)]
@@ -213,7 +213,10 @@ def test_no_type_names_a_category_of_rows_that_were_left_out(tmp_path: Path) -> 
 
 
 def test_a_pseudonym_of_a_uuid_is_a_text(tmp_path: Path, plain: Any) -> None:
-    terms, values = [TermForm("pseudonym", {"column": "x", "key": "own"})], PermitValues({"own": bytes(32)})
+    terms, values = (
+        [CodedReason("pseudonym", {"column": "x", "key": "own"})],
+        PermitValues({"own": bytes(32)}),
+    )
     permitted = permit_of(ALL.asset, [], terms, values=values)
     extract = Extract(tmp_path, stored(plain.sql("SELECT uuid() AS x, uuid() AS y")), permitted=permitted)
     assert extract.rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]
@@ -257,8 +260,8 @@ def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path:
             " unnest(['low', 'high'])::ENUM('low', 'high') AS risk"
         )
         recorded = content_digest(database.table("its_alias")).digest
-    asset = Opened("a.example/model", "model", True, [""], [], ["n", "bits", "risk"])
-    wanted = WantedPartition(asset, "", "staged", lambda digest, _: ReadAnswer(digest == recorded))
+    asset = ExtractTableSpec("a.example/model", "model", True, [""], [], ["n", "bits", "risk"])
+    wanted = PartitionLookup(asset, "", "staged", lambda digest, _: ReadResponse(digest == recorded))
     extract = Extract(tmp_path, sources_at([str(tmp_path / "dbt.duckdb")])[0].read(wanted))
     assert extract.rows("SELECT max(n) // 7, max(risk) FROM t") == [(4, "high")]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'bits'\. Its type, BIT"):

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.node.client.result_preview_schemas import Look, LookPart, Stored
-from comity.node.client.runner_pipe import Done, RunnerSettings
+from comity.node.client.result_preview_schemas import ResultPreviewJob, ResultPreviewSection, VersionContent
+from comity.node.client.runner_pipe import JobResult, RunnerSettings
 from comity.steps.agent_queries.approver_preview import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, preview_result
 from comity.steps.tables.arrow import pa, pq
 from comity.steps.tables.formats import MEDIA_TYPES
@@ -19,7 +19,7 @@ from comity.steps.tables.formats import MEDIA_TYPES
 KEPT = ".versions/visits.parquet.0000000000000001"
 
 
-def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: str = "") -> Stored:
+def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: str = "") -> VersionContent:
     """Write a version: bytes, or the columns of a table."""
     file = place / name
     file.parent.mkdir(exist_ok=True)
@@ -30,18 +30,20 @@ def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: 
         pq.write_table(table := pa.table(content), file)
         rows, names = len(table), table.column_names
     data = file.read_bytes()
-    return Stored(
+    return VersionContent(
         1, hashlib.sha256(data).hexdigest(), len(data), media_type or MEDIA_TYPES["parquet"], rows, names
     )
 
 
-def answer(place: Path, version: Stored, seconds: int = 600, memory_mb: int = 64, **changes: Any) -> Done:
-    job = Look("clinic.example/visits", "", version, None, {"ward": ["quasi_identifier"]}, [], "")
+def answer(
+    place: Path, version: VersionContent, seconds: int = 600, memory_mb: int = 64, **changes: Any
+) -> JobResult:
+    job = ResultPreviewJob("clinic.example/visits", "", version, None, {"ward": ["quasi_identifier"]}, [], "")
     settings = RunnerSettings("", "", [str(place)], "", seconds, memory_mb)
     return preview_result(msgspec.structs.replace(job, **changes), settings)
 
 
-def look(place: Path, version: Stored, **changes: Any) -> dict[str, LookPart]:
+def look(place: Path, version: VersionContent, **changes: Any) -> dict[str, ResultPreviewSection]:
     done = answer(place, version, **changes)
     assert not done.code, done
     return {each.name: each for each in done.parts}

@@ -22,13 +22,13 @@ import pyarrow.csv
 import pytest
 from dbt_common.exceptions import DbtRuntimeError
 
-from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import keyed
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.steps.dbt import relation_content
-from comity.steps.dbt.governed_models import BuiltRelation, HeldModels
-from comity.steps.dbt.plan import Plan, read_plan, write_plan
+from comity.steps.dbt.governed_models import BuiltRelation, PermitEnforcer
+from comity.steps.dbt.plan import DbtPlan, read_plan, write_plan
 from comity.steps.dbt.restricting import narrow
 from comity.steps.enforcement.checking import require_within
 from comity.steps.enforcement.obligations import counts_persons
@@ -71,7 +71,7 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
 }
 """For each column: its type in SQL and in Arrow, its values, and the obligations that fit."""
 LISTED = b"".join(keyed(b"list", each)[:LISTED_BYTES] for each in ("ab", "4711", "1", UUIDS[0], "1984-03-12"))
-VALUES = PermitValues({"own": b"o" * 32, "shared": b"s" * 32}, {"them": ListedValues(b"list", LISTED)})
+VALUES = PermitValues({"own": b"o" * 32, "shared": b"s" * 32}, {"them": FilterListValues(b"list", LISTED)})
 
 
 class Database(Adapted):
@@ -85,7 +85,7 @@ class Database(Adapted):
         else:
             self.cursor.copy_expert("copy given from stdin (format csv, header)", io.BytesIO(csv_of(table)))
 
-    def build(self, sql: str, terms: list[TermForm], columns: Any = ()) -> tuple[list[Any], int]:
+    def build(self, sql: str, terms: list[CodedReason], columns: Any = ()) -> tuple[list[Any], int]:
         """The rows of a model under a permit, and the number of those that are withheld."""
         model, plan = self.model(sql), permit_of("north/built", columns, terms, VALUES)
         found = narrow(model, plan)
@@ -132,15 +132,15 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
     for name in names:
         for code, more in chance.sample([*COLUMNS[name][3], ("fixed", {})], chance.choice([0, 1, 1, 2])):
             if code not in [term.code for term in terms if term.parameters["column"] == name]:
-                terms.append(TermForm(code, {"column": name, **more}))
+                terms.append(CodedReason(code, {"column": name, **more}))
     if chance.random() < 0.4:
         terms.append(
-            TermForm("min_group_rows", {"column": chance.choice(names), "rows": chance.randint(2, 5)})
+            CodedReason("min_group_rows", {"column": chance.choice(names), "rows": chance.randint(2, 5)})
         )
         if names[0] in ('The "text"', "original", "uuid", "day"):
             terms[-1].parameters.update(distinct=names[0], rows=2)
     if "amount" in names and chance.random() < 0.4:
-        terms.append(TermForm("min_count", {"column": "amount", "least": 99}))
+        terms.append(CodedReason("min_count", {"column": "amount", "least": 99}))
     columns = names[: chance.randint(1, len(names))] if chance.random() < 0.4 else names
     return table, PermittedOutput(
         "north/built", "", "restrict", columns, columns == names, terms, values=VALUES
@@ -188,7 +188,7 @@ def test_every_way_gives_the_same_table(
         if len(rows) > 1:
             covered |= pairs
         in_parts = restricted(table, permitted)
-        seen["batches"] += isinstance(in_parts.table, batches.Batches)
+        seen["batches"] += isinstance(in_parts.table, batches.BatchedTable)
         # A column of `Decimal` objects gets the narrowest type, into which a rounded value may not fit.
         frame = table.to_pandas(types_mapper={COLUMNS["amount"][1]: pd.ArrowDtype(COLUMNS["amount"][1])}.get)
         ways = {"batches": in_memory(in_parts), "pandas": in_memory(_restricted_whole(frame, permitted))}
@@ -220,8 +220,8 @@ def without_empty_texts(table: pa.Table) -> pa.Table:
     return pa.Table.from_pylist(rows, table.schema)
 
 
-def term(code: str, **more: Any) -> list[TermForm]:
-    return [TermForm(code, {"column": "a", **more})]
+def term(code: str, **more: Any) -> list[CodedReason]:
+    return [CodedReason(code, {"column": "a", **more})]
 
 
 @pytest.mark.slow
@@ -259,15 +259,19 @@ def test_an_enum_is_a_text(database: Database) -> None:
         ("1234", term("coarser", first=2), "column 'a', but .* leading zeros"),
         ("'1234 secret'", term("coarser", to="year"), "column 'a', but .* not a date"),
         ("cast(n || '1234 secret' as integer)", term("pseudonym"), "The model's query failed: "),
-        ("1234", [TermForm("without_flagged", {"column": "b"})], "on 'b', but the table has no such column"),
+        (
+            "1234",
+            [CodedReason("without_flagged", {"column": "b"})],
+            "on 'b', but the table has no such column",
+        ),
     ],
 )
 def test_a_refusal_names_the_column_and_no_value(
     database: Database, value: str, terms: Any, said: str, tmp_path: Path
 ) -> None:
-    plan = Plan({"model": permit_of("north/built", [], terms)}, [], str(tmp_path / "results"), VALUES)
+    plan = DbtPlan({"model": permit_of("north/built", [], terms)}, [], str(tmp_path / "results"), VALUES)
     with pytest.raises(DbtRuntimeError, match=f"north/built: .*{said}") as refused:
-        HeldModels(plan).before(database.model(f"select {value} as a from generate_series(1, 2) as g(n)"))
+        PermitEnforcer(plan).before(database.model(f"select {value} as a from generate_series(1, 2) as g(n)"))
     assert "1234" not in str(refused.value)
 
 
@@ -306,7 +310,7 @@ def test_original_values_in_a_built_table_are_found(database: Database, terms: A
 
 
 def test_a_plan_with_keys_is_private_and_is_read_once(tmp_path: Path) -> None:
-    plan = Plan({}, [], "results", VALUES)
+    plan = DbtPlan({}, [], "results", VALUES)
     write_plan(tmp_path / "plan", plan)
     assert (tmp_path / "plan").stat().st_mode & 0o077 == 0
     assert read_plan(tmp_path / "plan") == plan
@@ -316,7 +320,7 @@ def test_a_plan_with_keys_is_private_and_is_read_once(tmp_path: Path) -> None:
 def test_no_enum_is_left_that_names_a_person_who_was_left_out(database: Database) -> None:
     database.run("create type person as enum ('ab', 'cd')")
     rows = "select x, array[x] as y from (values (cast('ab' as person)), (cast('cd' as person))) as t(x)"
-    terms = [TermForm("without_listed", {"column": "x", "list": "them"})]
+    terms = [CodedReason("without_listed", {"column": "x", "list": "them"})]
     assert database.build(rows, terms) == ([("cd", ["cd"])], 1)
     kinds = database.run(
         "select cast(pg_typeof(x) as text), cast(pg_typeof(y) as text) from built"
@@ -326,7 +330,7 @@ def test_no_enum_is_left_that_names_a_person_who_was_left_out(database: Database
 
 def test_an_enum_names_no_group_that_is_too_small(databases: dict[str, Database]) -> None:
     rows = "select cast(x as enum('ab', 'cd')) as x from unnest(['ab', 'cd', 'cd']) as t(x)"
-    terms = [TermForm("min_group_rows", {"column": "x", "rows": 2})]
+    terms = [CodedReason("min_group_rows", {"column": "x", "rows": 2})]
     assert databases["duckdb"].build(rows, terms) == ([("cd",), ("cd",)], 1)
     assert databases["duckdb"].run("select distinct typeof(x) from built").fetchall() == [("VARCHAR",)]
 
@@ -363,4 +367,4 @@ def test_a_model_does_not_hash_its_own_pseudonyms_behind_a_view() -> None:
         )
         model = Adapted("duckdb", connection).model("from seen", exists=True)
         with pytest.raises(UnwritableError, match="pseudonyms from its own table"):
-            narrow(model, permit_of("north/built", [], [TermForm("pseudonym", {"column": "id"})], VALUES))
+            narrow(model, permit_of("north/built", [], [CodedReason("pseudonym", {"column": "id"})], VALUES))

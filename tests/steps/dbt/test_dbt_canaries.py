@@ -109,13 +109,13 @@ class Heard:
     def __init__(self, calls: list[str]) -> None:
         self.said = calls
 
-    def before(self, model: internals.Model) -> None:
+    def before(self, model: internals.DbtModel) -> None:
         self.said.append("before")
 
-    def after(self, model: internals.Model, *, built: bool = True) -> None:
+    def after(self, model: internals.DbtModel, *, built: bool = True) -> None:
         self.said.append("after")
 
-    def explain(self, model: internals.Model, error: Exception) -> str:
+    def explain(self, model: internals.DbtModel, error: Exception) -> str:
         return ""
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from comity.steps.dbt.internals import Model
+from comity.steps.dbt.internals import DbtModel
 
 
 class Settings(dict[str, Any]):
@@ -18,7 +18,7 @@ def keys(database: str, **settings: Any) -> set[str]:
     connection = SimpleNamespace(handle=SimpleNamespace(cursor=lambda: None))
     connections = SimpleNamespace(get_thread_connection=lambda: connection)
     adapter = SimpleNamespace(type=lambda: database, connections=connections)
-    return Model(adapter, SimpleNamespace(unique_id="model.a.b", config=Settings(settings)), {}).keys
+    return DbtModel(adapter, SimpleNamespace(unique_id="model.a.b", config=Settings(settings)), {}).keys
 
 
 @pytest.mark.parametrize("database", ["duckdb", "postgres"])

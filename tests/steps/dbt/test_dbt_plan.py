@@ -8,15 +8,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.steps.dbt.__main__ import main
-from comity.steps.dbt.plan import BuiltModel, Plan, Results, read_plan, write_plan
+from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, read_plan, write_plan
 from permits import permit_of
 
-PLAN = Plan(
-    {"model.a.b": permit_of("x/b", ["id"], [TermForm("min_count", {"least": 3})])}, ["model.a.c"], "results"
+PLAN = DbtPlan(
+    {"model.a.b": permit_of("x/b", ["id"], [CodedReason("min_count", {"least": 3})])},
+    ["model.a.c"],
+    "results",
 )
-BUILT = BuiltModel("model.a.b", "00", 1, "", 1, ["id"], "table", [], 0)
+BUILT = ModelResult("model.a.b", "00", 1, "", 1, ["id"], "table", [], 0)
 
 
 def test_a_plan_is_read_as_it_was_written(tmp_path: Path) -> None:
@@ -26,7 +28,7 @@ def test_a_plan_is_read_as_it_was_written(tmp_path: Path) -> None:
 
 def test_the_last_line_of_a_model_counts_and_each_line_is_read_once(tmp_path: Path) -> None:
     path = tmp_path / "results"
-    results = Results(path)
+    results = ModelResultsFile(path)
     assert results.so_far() == {}
     last = replace(BUILT, rows=2)
     first, second = (msgspec.json.encode(each) + b"\n" for each in (BUILT, last))

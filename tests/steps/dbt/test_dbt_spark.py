@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import dbt_projects
-from comity.node.client import TermForm
-from comity.steps.dbt.plan import Plan, Results, write_plan
+from comity.node.client import CodedReason
+from comity.steps.dbt.plan import DbtPlan, ModelResultsFile, write_plan
 from permits import permit_of
 
 pytestmark = pytest.mark.slow
@@ -28,8 +28,8 @@ MODELS = {
     "hooked": "{{ config(materialized='table', post_hook=\"insert into {{ this }} values (9, 'C')\") }}"
     + ROWS,
 }
-GROUPS = [TermForm("min_group_rows", {"column": "ward", "rows": 2})]
-OBLIGATIONS = {"grouped": GROUPS, "hooked": GROUPS, "masked": [TermForm("pseudonym", {"column": "id"})]}
+GROUPS = [CodedReason("min_group_rows", {"column": "ward", "rows": 2})]
+OBLIGATIONS = {"grouped": GROUPS, "hooked": GROUPS, "masked": [CodedReason("pseudonym", {"column": "id"})]}
 BEFORE = (
     "create schema shop",
     "create view shop.grown_from as from values (1, 'A', 'Ada'), (2, 'A', 'Bo'), (3, 'B', 'Cy') t(id, ward, name)",
@@ -44,7 +44,7 @@ def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None
     permits = {
         f"model.shop.{name}": permit_of(name, ["id", "ward"], OBLIGATIONS.get(name, ())) for name in MODELS
     }
-    write_plan(tmp_path / "plan", Plan(permits, [], str(tmp_path / "results")))
+    write_plan(tmp_path / "plan", DbtPlan(permits, [], str(tmp_path / "results")))
     done = subprocess.run(
         [sys.executable, str(Path(dbt_projects.__file__).with_name("dbt_on_spark.py")), "plan", *BEFORE],
         cwd=tmp_path,
@@ -55,7 +55,10 @@ def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None
     )
     assert done.returncode == 0, done.stdout + done.stderr
     tables, digest = json.loads((tmp_path / "found.json").read_text())
-    built = {name.rpartition(".")[2]: each for name, each in Results(tmp_path / "results").so_far().items()}
+    built = {
+        name.rpartition(".")[2]: each
+        for name, each in ModelResultsFile(tmp_path / "results").so_far().items()
+    }
     assert built.keys() == MODELS.keys(), done.stdout
 
     assert tables["visits"] == [{"id": 1, "ward": "A"}, {"id": 2, "ward": "A"}, {"id": 3, "ward": "B"}]

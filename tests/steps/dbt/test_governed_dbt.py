@@ -12,7 +12,7 @@ import pandas as pd
 import psycopg2
 import pytest
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.steps.storage.content_digest import content_digest
 from dbt_projects import GovernedRun, write_project
 from permits import permit_of
@@ -102,7 +102,7 @@ PROGRAM = "def model(dbt, session):\n    return session.sql('select 1 as id, 2 a
 
 def permit(*columns: str, **obligation: dict[str, Any]) -> PermittedOutput:
     return permit_of(
-        "clinic/it", list(columns), [TermForm(code, terms) for code, terms in obligation.items()]
+        "clinic/it", list(columns), [CodedReason(code, terms) for code, terms in obligation.items()]
     )
 
 

@@ -12,9 +12,9 @@ import duckdb
 import pytest
 from dbt_common.exceptions import DbtRuntimeError
 
-from comity.steps.dbt.governed_models import HeldModels
-from comity.steps.dbt.internals import Model
-from comity.steps.dbt.plan import BuiltModel, Plan, Results
+from comity.steps.dbt.governed_models import PermitEnforcer
+from comity.steps.dbt.internals import DbtModel
+from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from permits import permit_of
 
 
@@ -102,7 +102,7 @@ class Warehouse:
             depends_on=SimpleNamespace(nodes=["model.a.a"]),
         )
         context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}, "graph": {"nodes": {}}}
-        plan = Plan(
+        plan = DbtPlan(
             {
                 "model.a.b": replace(
                     permit_of("north/b", permitted.split(), []),
@@ -113,15 +113,15 @@ class Warehouse:
             [],
             str(self.folder / "results"),
         )
-        held = HeldModels(plan)
+        held = PermitEnforcer(plan)
         held._withheld["model.a.a"].columns.update(withheld_above.split())
-        self.held, self.model = held, Model(adapter, node, context)
+        self.held, self.model = held, DbtModel(adapter, node, context)
         held.before(self.model)
         self.narrowed = node.compiled_code
 
-    def built(self) -> BuiltModel:
+    def built(self) -> ModelResult:
         self.held.after(self.model)
-        return Results(self.folder / "results").so_far()["model.a.b"]
+        return ModelResultsFile(self.folder / "results").so_far()["model.a.b"]
 
 
 @pytest.fixture

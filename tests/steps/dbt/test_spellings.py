@@ -15,11 +15,11 @@ import pyarrow as pa
 import pyarrow.csv
 import pytest
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.node.data_subjects.subject_index import Subjects, index_of, subject_text
+from comity.node.data_subjects.subject_index import SubjectSet, index_of, subject_text
 from comity.node.node_dir.data_keys import derived_key, make_secret
-from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import listed, search
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.restricting import narrow
@@ -52,11 +52,11 @@ SPELLINGS = [
 OTHERS = ["04712", "47120", "-4712", "4712.5", "47,12", "4713", "jorg strauss", "12e3", "NA"]
 
 
-def indexed(place: Path, values: list[str], *, is_old: bool = False) -> tuple[Home, bytes]:
-    home = Home(place)
+def indexed(place: Path, values: list[str], *, is_old: bool = False) -> tuple[NodeDirectory, bytes]:
+    home = NodeDirectory(place)
     home.keys.mkdir(exist_ok=True)
     make_secret(home)
-    index = index_of(Subjects("id", set(map(subject_text, values))), "00", derived_key(home, "00"))
+    index = index_of(SubjectSet("id", set(map(subject_text, values))), "00", derived_key(home, "00"))
     index = index.replace(b',"spellings":true', b"") if is_old else index
     path = home.subject_index(digest := hashlib.sha256(index).digest())
     path.parent.mkdir(exist_ok=True)
@@ -67,7 +67,7 @@ def indexed(place: Path, values: list[str], *, is_old: bool = False) -> tuple[Ho
 def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     """The ids that stay, which have to be the same in Arrow, in CSV and in a database."""
     table, lines = pa.table({"id": ids}), io.BytesIO()
-    terms = [TermForm(code, {"column": "id", "list": "them"})]
+    terms = [CodedReason(code, {"column": "id", "list": "them"})]
     permitted = PermittedOutput(
         "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
     )
@@ -109,7 +109,7 @@ def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:
         database.execute("create type who as enum ('Ada', 'O''Hara), x')")
         rows = "select n, [n] as l, {'a b': n} as s, n as e, n as w, n = 'Ada' as f"
         rows += " from unnest(['Ada', 'O''Hara), x']::who[]) t(n)"
-        terms = [TermForm("without_flagged", {"column": "f"}), TermForm("fixed", {"column": "e"})]
+        terms = [CodedReason("without_flagged", {"column": "f"}), CodedReason("fixed", {"column": "e"})]
         permit = replace(permit_of("t", "nlsef", terms), all_columns=True)
         narrow(model := Adapted("duckdb", database).model(rows, indexes="w"), permit)
         assert "Ada" not in str(database.sql(f"describe {model.sql}").fetchall())
@@ -130,7 +130,7 @@ def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:
 )
 def test_pandas_gets_a_replaced_column_in_its_new_type(column: Any, code: str, more: dict[str, str]) -> None:
     frame = pd.DataFrame({"x": column, "n": pd.array([1, 2], "Int8")})
-    terms, values = [TermForm(code, {"columns": "x", **more})], PermitValues({"own": bytes(32)})
+    terms, values = [CodedReason(code, {"columns": "x", **more})], PermitValues({"own": bytes(32)})
     permitted = PermittedOutput("t", "", "restrict", [], all_columns=True, obligations=terms, values=values)
     table = restricted(frame, permitted).table
     found = in_kind(table, kind_of(frame))

@@ -9,14 +9,14 @@ from datetime import UTC, datetime
 import pytest
 
 import comity
-from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import keyed
 from comity.steps.engines.connections import all_engines, connected, opened
 from comity.steps.engines.contents import measured, recorded_content
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.publishing import publish, require_publishable
-from comity.steps.engines.step_written_tables import TableBefore, look_after
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
 from warehouses import warehouse_of
@@ -32,10 +32,10 @@ OBLIGED = replace(
     WHOLE,
     mode="restrict",
     obligations=[
-        TermForm("pseudonym", {"column": "email"}),
-        TermForm("without_listed", {"column": "id", "list": "them"}),
+        CodedReason("pseudonym", {"column": "email"}),
+        CodedReason("without_listed", {"column": "id", "list": "them"}),
     ],
-    values=PermitValues({"own": KEY}, {"them": ListedValues(LIST_KEY, ENTRY)}),
+    values=PermitValues({"own": KEY}, {"them": FilterListValues(LIST_KEY, ENTRY)}),
 )
 
 
@@ -171,7 +171,7 @@ def test_no_function_sees_a_row_that_the_query_leaves_out(warehouse):
         # A function may now get the dictionary of the stored column.
         with warehouse.connection() as connection:
             connection.execute("checkpoint")
-    permit = replace(OBLIGED, obligations=[TermForm("coarser", {"column": "age", "step": 10})])
+    permit = replace(OBLIGED, obligations=[CodedReason("coarser", {"column": "age", "step": 10})])
     published(warehouse, "export", "select age from {s}.ages where n <> 7", permit)
     assert warehouse.run("select distinct age from {s}.export") == [("40",)]
 
@@ -181,7 +181,10 @@ def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
     digits = "(values " + ", ".join(f"({each})" for each in range(12)) + ")"
     chance = ENGINES[warehouse.dialect].chance
     sql = f"select cast({chance} * 90 as integer) as id from {digits} as a (n), {digits} as b (n)"
-    terms = [TermForm("pseudonym", {"column": "id"}), TermForm("min_group_rows", {"column": "id", "rows": 2})]
+    terms = [
+        CodedReason("pseudonym", {"column": "id"}),
+        CodedReason("min_group_rows", {"column": "id", "rows": 2}),
+    ]
     found = published(warehouse, "export", sql, replace(OBLIGED, obligations=terms))
     rows = warehouse.rows("export")
     assert min(map(rows.count, rows)) >= 2
@@ -196,7 +199,7 @@ def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
         warehouse.run(f"create table {{s}}.t{number} as {sql}")
         with opened(warehouse.table(f"t{number}"), "asset") as target:
             with pytest.raises(UnwritableError, match=r"(?i)column 'id' contains nested fields") as raised:
-                look_after(target, NO_EMAIL, {"": {}}, "", TableBefore())
+                look_after(target, NO_EMAIL, {"": {}}, "", TableStateBeforeStep())
             assert raised.value.cause.code == "column_not_restrictable"
 
 

@@ -12,11 +12,11 @@ import pytest
 from dagster_duckdb import DuckDBResource
 
 import comity
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.node.client.permit_values import PermitValues
 from comity.steps.enforcement.checking import require_within
 from comity.steps.enforcement.restriction import restricted
-from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.connections import opened
 from comity.steps.engines.contents import EngineRows, measured, recorded_content
 from comity.steps.engines.engine_base import EngineFailedError
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow_file
 ALL = permit_of("t", [], [])
 ONLY_ID = permit_of("t", ["id"], [])
 PSEUDONYMS = permit_of(
-    "t", [], [TermForm("pseudonym", {"columns": "v"})], PermitValues({"own": bytes(range(32))})
+    "t", [], [CodedReason("pseudonym", {"columns": "v"})], PermitValues({"own": bytes(range(32))})
 )
 
 
@@ -57,7 +57,7 @@ def rows(db, name="t"):
 
 
 def digest(db, sql):
-    engine = DuckDB(db)
+    engine = DuckDBEngine(db)
     with engine.transaction(writes=False):
         return measured(engine, f"({sql})", is_applied=True).digest
 
@@ -208,7 +208,7 @@ def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
 
 
 def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
-    groups = permit_of("t", [], [TermForm("min_group_rows", {"column": "v", "rows": 2})])
+    groups = permit_of("t", [], [CodedReason("min_group_rows", {"column": "v", "rows": 2})])
     db.execute("create type illness as enum ('a', 'rare')")
     sql = "select v, [v] as listed from (select unnest(['a', 'a', 'rare'])::illness as v)"
     write(db, sql, groups)
@@ -224,7 +224,7 @@ def test_the_labels_of_a_withheld_column_count_as_its_values(db):
     db.execute("create table t (id int, v enum('ada@mail.example'))")
     fails(UnwritableError, "has an enumerated type", db, "select 1 as id, 'a' as v", ONLY_ID)
     with pytest.raises(UnwritableError, match="enumerates its values"):
-        require_within(EngineRows(DuckDB(db), "t", "written"), ONLY_ID)
+        require_within(EngineRows(DuckDBEngine(db), "t", "written"), ONLY_ID)
 
 
 @pytest.mark.parametrize(
@@ -256,7 +256,7 @@ def test_a_value_of_any_type_has_the_pseudonym_of_its_text(db, value, text):
 @pytest.mark.quick
 def test_a_collation_hides_no_value_from_a_check(db):
     db.execute("set default_collation = nocase; create table t as select unnest(['ada', 'ADA']) as v")
-    assert sorted(each for part in DuckDB(db).distinct("t", "v") for each in part.to_pylist()) == [
+    assert sorted(each for part in DuckDBEngine(db).distinct("t", "v") for each in part.to_pylist()) == [
         "ADA",
         "ada",
     ]
@@ -264,7 +264,7 @@ def test_a_collation_hides_no_value_from_a_check(db):
 
 def test_a_time_with_a_zone_counts_in_utc(db):
     db.execute("set TimeZone = 'Asia/Tokyo'")
-    coarse = permit_of("t", [], [TermForm("coarser", {"columns": "v", "to": "year"})])
+    coarse = permit_of("t", [], [CodedReason("coarser", {"columns": "v", "to": "year"})])
     write(db, "select timestamptz '2020-12-31 23:00:00+00' as v", coarse)
     assert rows(db) == [(2020,)]
 
@@ -341,7 +341,7 @@ def test_the_groups_are_runs_of_the_sorted_hashes_of_all_rows(db):
         [hashlib.sha256(f"{each},2:ä,".encode()).hexdigest() for each in range(kinds)] * (count // kinds)
     )
     runs = [hashes[first : first + 2048] for first in range(0, count, 2048)]
-    engine = DuckDB(db)
+    engine = DuckDBEngine(db)
     with engine.transaction(writes=False):
         found = engine.group_hashes("t", engine.columns("t"))
     assert sorted(found) == sorted(

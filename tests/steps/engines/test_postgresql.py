@@ -17,11 +17,11 @@ import pytest
 import sqlalchemy
 
 import comity
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.steps.engines.connections import opened
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.reading import some_rows
-from comity.steps.engines.step_written_tables import TableBefore, look_after
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of
 from publishing import KEY, only, pseudonyms, refusal, written
@@ -447,7 +447,7 @@ def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     for role, stays in ((reader, True), (warehouse, False), (reader, False)):
         with opened(role.table("p1"), "out") as target:
-            look_after(target, only("id"), {"": {}}, "", TableBefore())
+            look_after(target, only("id"), {"": {}}, "", TableStateBeforeStep())
         assert (has_samples(warehouse), caplog.text.count("Ask the table's owner to run: ANALYZE")) == (
             stays,
             1,
@@ -456,13 +456,13 @@ def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
 
 def test_hidden_rows_pass_no_threshold(warehouse, address):
     warehouse.run("alter table {s}.t enable row level security")
-    permit = permit_of("out", [], [TermForm("min_group_rows", {"column": "id", "rows": 2})])
+    permit = permit_of("out", [], [CodedReason("min_group_rows", {"column": "id", "rows": 2})])
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     with (
         opened(reader.table("t"), "out") as target,
         pytest.raises(UnwritableError, match="Row-level security may prevent"),
     ):
-        look_after(target, permit, {"": {}}, "", TableBefore())
+        look_after(target, permit, {"": {}}, "", TableStateBeforeStep())
 
 
 @pytest.mark.parametrize("via_root", [False, True])
@@ -489,14 +489,14 @@ def test_groups_of_texts_need_no_md5(warehouse, address):
     )
     in_fips_mode = with_settings(warehouse, address, f"-c search_path={warehouse.schema},pg_catalog")
     groups = replace(
-        only("id", "email"), obligations=[TermForm("min_group_rows", {"column": "email", "rows": 2})]
+        only("id", "email"), obligations=[CodedReason("min_group_rows", {"column": "email", "rows": 2})]
     )
     written(in_fips_mode, "select 1 as id, unnest(array['a', 'a', 'A']) as email", groups)
     assert warehouse.rows("t") == [(1, "a")] * 2
 
 
 def coarser(column, **how):
-    terms = [TermForm("coarser", {"column": column, **how})]
+    terms = [CodedReason("coarser", {"column": column, **how})]
     return replace(pseudonyms(column), obligations=terms)
 
 

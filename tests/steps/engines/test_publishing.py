@@ -5,7 +5,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from comity.node.client import TermForm
+from comity.node.client import CodedReason
 from comity.steps.engines.connections import opened
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.step_written_tables import look_after, look_before
@@ -170,7 +170,7 @@ def test_a_broken_constraint_is_named_without_its_values(warehouse):
 
 
 def test_a_look_that_misses_the_new_rows_passes_nothing(warehouse, caplog):
-    permit = permit_of("out", [], [TermForm("min_group_rows", {"column": "ward", "rows": 2})])
+    permit = permit_of("out", [], [CodedReason("min_group_rows", {"column": "ward", "rows": 2})])
     warehouse.run("create table {s}.weeks (week text, ward text)")
 
     def look(key, *rows):

@@ -12,16 +12,16 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import keyed
 from comity.protocol.decision_inputs.column_classes import column_key
-from comity.protocol.decision_inputs.masked_columns import Earlier, Replaced
+from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
 from comity.protocol.serialization.name_escaping import column_spelled
 from comity.steps.enforcement.restriction import restricted
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.restricting import restrict_query
-from comity.steps.engines.step_written_tables import TableBefore, look_after
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
 from visits import COUNTED, SPELLED
@@ -85,7 +85,7 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
         }
     )
     terms = [
-        TermForm(code, {"column": name, **more})
+        CodedReason(code, {"column": name, **more})
         for name in names
         for code, more in chance.sample(
             ANY if chance.random() < 0.1 else [*COLUMNS[name][3], *ALWAYS], chance.choice([0, 1, 1, 2])
@@ -98,11 +98,11 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
             "moment",
         ):
             term.parameters.update({"distinct": person} if seed % 2 else {})
-    before = Replaced("pseudonym", "north/first", 'the "text"', kind="own", stays=True)
+    before = MaskedColumn("pseudonym", "north/first", 'the "text"', kind="own", stays=True)
     values = PermitValues(
         {"own": b"o" * 32, "shared": b"s" * 32},
-        {"them": ListedValues(b"list", LISTED)},
-        {ASSET: Earlier([before])} if chance.random() < 0.4 else {},
+        {"them": FilterListValues(b"list", LISTED)},
+        {ASSET: UpstreamMasking([before])} if chance.random() < 0.4 else {},
     )
     columns, keys = chance.choice([names, names[:1], names[1:], []]), ""
     if not columns and chance.random() < 0.7:
@@ -174,8 +174,8 @@ def test_random_tables_under_random_permits(warehouse, thorough):
         assert found == outcome(in_memory, table, permit), (seed, permit)
 
 
-def term(code: str, column: str, **more: Any) -> TermForm:
-    return TermForm(code, {"column": column, **more})
+def term(code: str, column: str, **more: Any) -> CodedReason:
+    return CodedReason(code, {"column": column, **more})
 
 
 CHAIN = {"comity_stays": [0, 0, 1, 1, 2, 2, 7, 7], "digits": ["0", "1", "1", "2", "2", "3", "9", "9"]}
@@ -187,13 +187,13 @@ RARE = {
             "any_case": ["ab", "AB", *["no"] * 6, None, None],
             "changed": [1.0] * 4 + [None, math.nan] * 2 + [1.0] * 2,
         },
-        [TermForm("min_group_rows", {"columns": "changed|any_case", "rows": 2})],
+        [CodedReason("min_group_rows", {"columns": "changed|any_case", "rows": 2})],
     ),
     "a class": (
         {"v": [True, False], "digits": ["1", "2"]},
         [
-            TermForm("without_flagged", {"class": "a", "_keys": column_key("v").hex()}),
-            TermForm(
+            CodedReason("without_flagged", {"class": "a", "_keys": column_key("v").hex()}),
+            CodedReason(
                 "fixed", {"class": "b", "_keys": column_key("digits").hex(), "text": "_x0020_'_x00E4__x005C_"}
             ),
         ],
@@ -248,9 +248,9 @@ def test_a_look_at_a_written_table_counts_persons(warehouse):
         with pytest.raises(
             UnwritableError, match=r"(?i)19 rows that the permit filters out with min_group_rows on 'ward'"
         ):
-            look_after(target, permit_for("ward patient"), {"": {}}, "", TableBefore())
+            look_after(target, permit_for("ward patient"), {"": {}}, "", TableStateBeforeStep())
         with pytest.raises(UnwritableError, match="cannot verify these obligations by inspecting"):
-            look_after(target, permit_for("ward"), {"": {}}, "", TableBefore())
+            look_after(target, permit_for("ward"), {"": {}}, "", TableStateBeforeStep())
 
 
 def test_the_query_of_a_view_needs_no_temporary_table(warehouse):

@@ -6,10 +6,10 @@ import dagster as dg
 import pytest
 
 import comity
-from comity.steps.engines.adapters.generic_dbapi import Other
+from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.contents import measured, recorded_content
-from comity.steps.engines.step_written_tables import TableBefore, look_after
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import published
 from publishing import WHOLE, only
@@ -84,13 +84,13 @@ def test_the_digest_covers_each_type(kind, one, other):
 
 
 def test_a_record_never_binds_the_rows_of_another_writer(monkeypatch):
-    warehouse, create = warehouse_of("snowflake"), Other.create
+    warehouse, create = warehouse_of("snowflake"), GenericDbApiEngine.create
 
     def overtaken(*arguments):
         create(*arguments)
         warehouse.run("update {s}.export set id = 2")
 
-    monkeypatch.setattr(Other, "create", overtaken)
+    monkeypatch.setattr(GenericDbApiEngine, "create", overtaken)
     content = published(warehouse, "export", "select 1 as id", WHOLE).contents[""]
     with opened(warehouse.table("export"), "asset") as target:
         assert recorded_content(target, {}, content.media_type).digest != content.digest
@@ -121,7 +121,7 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
 
         monkeypatch.setattr(target.engine, "numbers", after_another_writer)
         with pytest.raises(UnwritableError, match=r"detected a change to .* while checking it"):
-            look_after(target, only("id", "ward", "days"), {"": {}}, "", TableBefore())
+            look_after(target, only("id", "ward", "days"), {"": {}}, "", TableStateBeforeStep())
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from comity.node.client.column_schemas import SHAPE_ROWS, ColumnShape
-from comity.steps.engines.adapters.generic_dbapi import Other
+from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
 from comity.steps.engines.column_shapes import shapes_in
 from comity.steps.engines.connections import connected
 from comity.steps.engines.contact_search import contacts_in
@@ -167,7 +167,7 @@ def test_a_sample_is_bounded_and_an_error_shows_no_value(warehouse):
 
 def test_another_engine_has_shapes_and_no_search():
     with closing(sqlite3.connect(":memory:")) as connection:
-        engine, rows = Other(connection), "(select 'ada@mail.example' as t)"
+        engine, rows = GenericDbApiEngine(connection), "(select 'ada@mail.example' as t)"
         assert contacts_in(engine, rows, ["t"]) is None
         assert shapes_in(engine, rows, ["t"]) == [ColumnShape("t", "text", 1, 1, contact=MAIL)]
 
@@ -175,9 +175,9 @@ def test_another_engine_has_shapes_and_no_search():
 @pytest.mark.slow
 def test_a_table_without_text_imports_no_arrow():
     program = (
-        "import sys, duckdb; from comity.steps.engines.adapters.duckdb import DuckDB;"
+        "import sys, duckdb; from comity.steps.engines.adapters.duckdb import DuckDBEngine;"
         "from comity.steps.engines.contact_search import contacts_in;"
-        "assert contacts_in(DuckDB(duckdb.connect()), '(select 1 as n)', ['n']) == {};"
+        "assert contacts_in(DuckDBEngine(duckdb.connect()), '(select 1 as n)', ['n']) == {};"
         "assert not {'pandas', 'pyarrow'} & {*sys.modules}"
     )
     subprocess.run([sys.executable, "-P", "-c", program], check=True)

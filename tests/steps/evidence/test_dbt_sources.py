@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.governed_models import HeldModels
-from comity.steps.dbt.plan import Plan
+from comity.steps.dbt.governed_models import PermitEnforcer
+from comity.steps.dbt.plan import DbtPlan
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
 from comity.steps.evidence.sources import sources_form
@@ -129,17 +129,17 @@ def test_a_reviewer_finds_each_model_with_the_op_that_runs_it(tmp_path: Path) ->
 def test_dbt_runs_nothing_if_it_has_parsed_other_files(tmp_path: Path) -> None:
     lists = lists_in(root := tmp_path / "study", FILES)
     plan, wait = (
-        Plan({}, [], str(tmp_path / "results"), sources=sources_form({"a": lists["stays"]})),
+        DbtPlan({}, [], str(tmp_path / "results"), sources=sources_form({"a": lists["stays"]})),
         Wait(20.0),
     )
     while is_touched(str(root / "target/run/stays.sql"), time.time_ns() - COARSE_NS):
         wait.pause()
-    assert HeldModels(plan).parsed(str(root), GRAPH, [("study", "macros/one.sql")]) == ""
-    assert "macros/gone.sql was added" in HeldModels(plan).parsed(
+    assert PermitEnforcer(plan).parsed(str(root), GRAPH, [("study", "macros/one.sql")]) == ""
+    assert "macros/gone.sql was added" in PermitEnforcer(plan).parsed(
         str(root), GRAPH, [("study", "macros/gone.sql")]
     )
-    began = HeldModels(plan)
+    began = PermitEnforcer(plan)
     lists_in(root, {"models/inner/deep.sql": "select 1"})
-    assert "models/inner/deep.sql has changed" in HeldModels(plan).parsed(str(root), GRAPH, [])
+    assert "models/inner/deep.sql has changed" in PermitEnforcer(plan).parsed(str(root), GRAPH, [])
     lists_in(root, {"models/inner/deep.sql": FILES["models/inner/deep.sql"]})
     assert "deep.sql was modified while dbt was reading it" in began.parsed(str(root), GRAPH, [])

@@ -16,7 +16,7 @@ from comity.attestation.evidence.verifying import verify
 from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import devices
-from comity.steps.evidence.devices import KernelReports, Program, device_of
+from comity.steps.evidence.devices import ConfigfsTsmDevice, ProgramDevice, device_of
 from comity.steps.evidence.tpm import Tpm
 
 NONCE, T = bytes(range(32)), 1_750_377_600
@@ -60,11 +60,11 @@ def kernel(tmp_path, monkeypatch):
 def test_a_value_names_its_device():
     assert device_of("tpm2") == Tpm(Path("/dev/tpmrm0"))
     assert device_of("tpm2:a:b\n") == Tpm(Path("a:b"))
-    assert device_of("snp") == KernelReports("snp", Path("/sys/kernel/config/tsm/report"))
-    assert device_of(f"tdx:{__file__}") == Program("tdx", __file__)
-    assert device_of("tdx:here") == KernelReports("tdx", Path("here"))
+    assert device_of("snp") == ConfigfsTsmDevice("snp", Path("/sys/kernel/config/tsm/report"))
+    assert device_of(f"tdx:{__file__}") == ProgramDevice("tdx", __file__)
+    assert device_of("tdx:here") == ConfigfsTsmDevice("tdx", Path("here"))
     for kind in ("nitro", "snp_vtpm"):
-        assert device_of(f"{kind}:my program") == Program(kind, "my program")
+        assert device_of(f"{kind}:my program") == ProgramDevice(kind, "my program")
     assert device_of("nitro:absent").identity() == device_of("snp:absent").identity() == (b"", b"")
     for text in ("", "tpm", "tpm2:", "snp:", "nitro", "snp_vtpm:"):
         with pytest.raises(ConfigError, match="Invalid COMITY_ATTESTER value"):

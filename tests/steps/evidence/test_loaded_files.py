@@ -22,7 +22,7 @@ from api_calls import solo
 from comity.dagster_bridge import govern
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import measurement
-from comity.steps.evidence.loaded_files import LoadedFiles
+from comity.steps.evidence.loaded_files import LoadedFileMonitor
 from comity.steps.evidence.measurement import CodeMeasurement, DistributionsMeasurement, measure_context
 from dagster_runs import failure
 from studies import eventually
@@ -66,7 +66,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
 @pytest.mark.parametrize("name", ["a_package", "a_library"])
 @pytest.mark.parametrize("change", ["edited", "backdated", "removed", "touched", "linked"])
 def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change: str) -> None:
-    loaded, path = LoadedFiles(), files[name]
+    loaded, path = LoadedFileMonitor(), files[name]
     before = path.stat()
     if change in ("edited", "backdated"):
         path.write_text("a = 2\n")
@@ -80,7 +80,7 @@ def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change
 
 @pytest.mark.slow
 def test_an_edit_with_the_same_size_and_an_older_time_is_found(files: dict[str, Path]) -> None:
-    loaded = LoadedFiles()
+    loaded = LoadedFileMonitor()
     files["a_package"].write_text("a = 2\n")
     os.utime(files["a_package"], (0, 0))
     assert loaded.changed() == str(files["a_package"])
@@ -90,7 +90,7 @@ def test_an_edit_with_the_same_size_and_an_older_time_is_found(files: dict[str, 
 def test_a_package_counts_once_it_is_loaded_and_an_installer_cannot_cover_a_change(
     files: dict[str, Path],
 ) -> None:
-    unused, used = LoadedFiles(), LoadedFiles()
+    unused, used = LoadedFileMonitor(), LoadedFileMonitor()
     install(files["a_later"].parent, "a_later", "a = 2\n")
     assert unused.changed() == ""
     importlib.import_module("a_later")
@@ -223,6 +223,6 @@ def test_a_package_that_was_edited_since_the_run_began_is_noticed_if_the_step_lo
     files["a_later"].write_text("a = 22\n")
     measurement.take_over_distributions()
     wait_past(files["a_later"].stat().st_ctime_ns)
-    loaded = LoadedFiles()
+    loaded = LoadedFileMonitor()
     importlib.import_module("a_later")
     assert loaded.changed() == str(files["a_later"])

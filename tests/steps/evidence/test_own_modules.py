@@ -11,7 +11,7 @@ import pytest
 
 from comity import ConfigError
 from comity.steps.evidence.caller import measure_caller
-from comity.steps.evidence.sources import Code
+from comity.steps.evidence.sources import ProjectCode
 
 FILES = {
     "plugins/zq_shaping.py": "from zq_space.inner import deep\n",
@@ -77,7 +77,7 @@ def test_cells_and_archives_count(measure, tmp_path, monkeypatch):
 
 def test_a_review_of_a_dag_covers_its_plugins(measure, tmp_path):
     measure("import zq_shaping")
-    assert {str(tmp_path / name) for name in SHAPING} < Code(tmp_path / "dags/main.py").shared
+    assert {str(tmp_path / name) for name in SHAPING} < ProjectCode(tmp_path / "dags/main.py").shared
 
 
 OPERATOR = """

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from comity.steps.evidence.direct_writes import FUNCTIONS_MAX, OwnWrite, own_writes, own_writes_in_block
+from comity.steps.evidence.direct_writes import FUNCTIONS_MAX, DirectWrite, own_writes, own_writes_in_block
 
 NUMBERS = itertools.count()
 HEAD = """
@@ -70,7 +70,7 @@ def calls(function):
 )
 def test_the_usual_calls_are_known(loaded, statement, call):
     module = loaded(f"{HEAD}def export(df, place):\n    {statement}\n")
-    assert own_writes(module.export) == ([OwnWrite(call, module.__file__, 7)] if call else [])
+    assert own_writes(module.export) == ([DirectWrite(call, module.__file__, 7)] if call else [])
 
 
 PROJECT = """

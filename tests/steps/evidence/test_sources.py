@@ -13,8 +13,8 @@ from typing import Any
 import dagster as dg
 import pytest
 
-from comity.node.client import SourcesForm
-from comity.node.client.problems import Refused
+from comity.node.client import SourceManifest
+from comity.node.client.problems import RequestRefusedError
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.sources_for_review import sources_in
 from dagster_runs import failure
@@ -257,11 +257,11 @@ def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
 @pytest.mark.parametrize(
     "form",
     [
-        SourcesForm([], {"a": [0]}),
-        SourcesForm([{"a.py": "no digest"}], {"a": [0]}),
-        SourcesForm([dict.fromkeys(map(str, range(20_001)), "00" * 32)], {"a": [0]}),
+        SourceManifest([], {"a": [0]}),
+        SourceManifest([{"a.py": "no digest"}], {"a": [0]}),
+        SourceManifest([dict.fromkeys(map(str, range(20_001)), "00" * 32)], {"a": [0]}),
     ],
 )
-def test_malformed_sources_are_refused(form: SourcesForm) -> None:
-    with pytest.raises(Refused, match="sources"):
+def test_malformed_sources_are_refused(form: SourceManifest) -> None:
+    with pytest.raises(RequestRefusedError, match="sources"):
         form.digests(["a"])

@@ -19,7 +19,7 @@ from comity.node.core.tpm_wrapping import wrapped
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import tpm as client
 from comity.steps.evidence.devices import device_of
-from comity.steps.evidence.tpm import PASSWORD, Command, Connection, connected, sized
+from comity.steps.evidence.tpm import PASSWORD, TpmCommandCode, TpmConnection, connected, sized
 from made_evidence import pem
 from made_tpm import MadeTpm
 from software_tpm import EVICT_CONTROL, OWNER, PCR_EXTEND, software_tpm, store
@@ -36,7 +36,7 @@ def swtpm():
 def loaded(path):
     with connected(path) as tpm:
         asked = [struct.pack(">III", 1, first, 64) for first in (0x80000000, 0x02000000)]
-        return b"".join(tpm.call(Command.GetCapability, (), each)[9:] for each in asked)
+        return b"".join(tpm.call(TpmCommandCode.GetCapability, (), each)[9:] for each in asked)
 
 
 def tier(quoted, nonce=NONCE):
@@ -125,18 +125,18 @@ def test_the_handles_of_a_killed_process_are_flushed(swtpm):
     secret = wrapped(*device.identity(), b"s")
     with socket.socket(socket.AF_UNIX) as stream:
         stream.connect(str(swtpm.path))
-        killed = Connection(swtpm.path, stream.fileno())
+        killed = TpmConnection(swtpm.path, stream.fileno())
         for _ in range(3):
             killed.primary(client.ATTESTATION_KEY)
             policy = sized(bytes(16)) + bytes.fromhex("0000 01 0010 000b")
-            killed.call(Command.StartAuthSession, [client.NULL] * 2, policy)
+            killed.call(TpmCommandCode.StartAuthSession, [client.NULL] * 2, policy)
     assert device.quote(NONCE, [secret]).secrets == (b"s",)
     assert loaded(swtpm.path) == b""
 
 
 @pytest.mark.parametrize("changes", [client.QUOTES_MAX - 1, client.QUOTES_MAX])
 def test_a_quote_is_repeated_if_a_register_changes(swtpm, monkeypatch, changes):
-    left, read = [None] * changes, Connection.registers
+    left, read = [None] * changes, TpmConnection.registers
 
     def read_and_extend(tpm):
         values = read(tpm)
@@ -145,7 +145,7 @@ def test_a_quote_is_repeated_if_a_register_changes(swtpm, monkeypatch, changes):
             tpm.call(PCR_EXTEND, [15], struct.pack(">IH", 1, 0xB) + NONCE, PASSWORD)
         return values
 
-    monkeypatch.setattr(Connection, "registers", read_and_extend)
+    monkeypatch.setattr(TpmConnection, "registers", read_and_extend)
     if changes < client.QUOTES_MAX:
         assert tier(device_of(swtpm.attester).quote(NONCE)) == 1
     else:

@@ -33,7 +33,7 @@ measure_running(sys._getframe(), None)
 """
 NEW_FILES = """
 import pathlib, sys
-from comity.node.client import OutputForm, StepForm
+from comity.node.client import OutputSpec, StepRequest
 from comity.steps.evidence.caller import measure_caller, with_source
 
 entry = pathlib.Path(sys.argv[1])
@@ -43,7 +43,7 @@ def measured():
     names = {"__file__": str(entry), "sys": sys}
     exec("frame = sys._getframe()", names)
     code = measure_caller(names, None)
-    form = StepForm("script", "run", "step", "job", "00" * 32, [OutputForm("made")], [])
+    form = StepRequest("script", "run", "step", "job", "00" * 32, [OutputSpec("made")], [])
     lists = with_source(form, code, names["frame"])[0].sources.lists
     return {path for files in lists for path in files}, {pathlib.Path(path).name for path in code.outside}
 

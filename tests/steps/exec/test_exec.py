@@ -15,7 +15,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from comity.node.client import ReadForm, RefusalForm, SourcesForm, StartAnswer, StartForm
+from comity.node.client import ReadRequest, RefusalRequest, SourceManifest, StartRequest, StartResponse
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
 from comity.steps.exec.command_measurement import (
@@ -47,7 +47,9 @@ def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(node: FakeN
     assert (form.orchestrator, form.step, form.purpose) == ("comity-exec", "release", "survival_study")
     assert [each.asset for each in form.inputs] == ["patients"]
     command = [sys.executable, str(bench.work)]
-    assert form.sources == SourcesForm(lists := reviewed_source(bench.intent, command), {"released": [0, 1]})
+    assert form.sources == SourceManifest(
+        lists := reviewed_source(bench.intent, command), {"released": [0, 1]}
+    )
     assert (list(lists[1]), lists == reviewed_source(bench.intent, [*command, "-x"])) == (["work.py"], False)
     assert "does not list" in unreviewable(["python", str(bench.patients)], bench.folder, lists)
     (made,) = node.actuations
@@ -66,9 +68,9 @@ def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: Be
     bench.work.write_text(f"import pathlib\npathlib.Path({str(marker)!r}).touch()\n")
     seen: list[bool] = []
 
-    def started(form: StartForm) -> StartAnswer:
+    def started(form: StartRequest) -> StartResponse:
         seen.append(marker.exists())
-        return StartAnswer("57" * 32, 1)
+        return StartResponse("57" * 32, 1)
 
     node.starts = [started]
     done = bench.run()
@@ -234,14 +236,14 @@ def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, b
     assert done.json["causes"][0]["code"] == "digest_differs"
     assert node.said("/v1/starts", object) == []
 
-    def no_start(form: StartForm) -> StartAnswer:
+    def no_start(form: StartRequest) -> StartResponse:
         raise Refusal(409, "store_without_copies")
 
     node.starts = [no_start]
     bench.patients.write_text(PATIENTS)
     assert bench.run().status != 0
     # The node is told, for `comity why`.
-    told = [each.codes for each in node.said("/v1/refusals", RefusalForm)]
+    told = [each.codes for each in node.said("/v1/refusals", RefusalRequest)]
     assert told == [["digest_differs"], ["store_without_copies"]]
 
 
@@ -256,7 +258,7 @@ def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: Benc
 
 
 def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: Bench) -> None:
-    def swap(form: ReadForm) -> None:
+    def swap(form: ReadRequest) -> None:
         bench.patients.write_text("time,sex\n9,9\n")
 
     node.on_read = swap
@@ -298,7 +300,7 @@ def test_after_a_permit_lapsed_the_work_is_recorded_as_what_it_is(
             INTENT.replace(INTENT[INTENT.index("[inputs") : INTENT.index("[outputs")], "")
         )
 
-    def lapsed(form: StartForm) -> StartAnswer:
+    def lapsed(form: StartRequest) -> StartResponse:
         raise Refusal(409, "permit_expired", "ask again")
 
     node.decisions["release"] = [execute, lambda form: replace(execute(form), intent="cd" * 32)]
@@ -580,10 +582,10 @@ def test_hostile_bytes_are_a_plan_or_an_error_of_ours(data: bytes) -> None:
 def test_what_a_node_says_of_a_sidecar_is_not_believed(
     node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from comity.node.client.step_schemas import ActuationAnswer
+    from comity.node.client.step_schemas import MaterializationResponse
 
-    def answer(self: FakeNode, form: Any) -> ActuationAnswer:
-        return ActuationAnswer("aa" * 32, "no base64!")
+    def answer(self: FakeNode, form: Any) -> MaterializationResponse:
+        return MaterializationResponse("aa" * 32, "no base64!")
 
     monkeypatch.setattr(FakeNode, "_actuate", answer)
     done = bench.run()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from comity.node.client import ReadAnswer, TermForm
+from comity.node.client import CodedReason, ReadResponse
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.toml_document import parse_toml
@@ -83,7 +83,7 @@ def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: P
 
 
 def test_a_changed_input_names_its_cure_wherever_it_is_read() -> None:
-    answer = ReadAnswer(admitted=False, causes=[TermForm("content_changed", message="the bytes differ")])
+    answer = ReadResponse(admitted=False, causes=[CodedReason("content_changed", message="the bytes differ")])
     (own,), (partners,) = why_refused(answer, partners=False), why_refused(answer, partners=True)
     assert own.message == "the bytes differ. Materialize the asset again, or restore the recorded data."
     assert partners.message == "the bytes differ"

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from answer_types import differences
-from comity.node.client import StepAnswer, StepForm, TermForm
+from comity.node.client import CodedReason, StepRequest, StepResponse
 from exec_runs import Bench
 from fake_node import FakeNode, execute, restricted
 
 pytestmark = pytest.mark.slow
 
-BY_SEX = TermForm("min_group_rows", {"column": "sex", "rows": 2})
+BY_SEX = CodedReason("min_group_rows", {"column": "sex", "rows": 2})
 
 
-def only_time_is_listed(form: StepForm) -> StepAnswer:
+def only_time_is_listed(form: StepRequest) -> StepResponse:
     answer = execute(form)
     return replace(answer, outputs=[replace(each, columns=["time"]) for each in answer.outputs])
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from answer_types import differences
-from comity.node.client import StartAnswer, StartForm, TermForm
+from comity.node.client import CodedReason, StartRequest, StartResponse
 from exec_runs import INTENT, Bench
 from fake_node import MEMBER, Decide, FakeNode, Refusal, execute, restricted, ungoverned
 
@@ -68,15 +68,15 @@ def test_outputs_that_have_begun_when_a_permit_lapses_are_not_begun_again(
     """Each start counts as an attempt."""
     making_three(bench, "")
 
-    def begun(form: StartForm) -> StartAnswer:
-        return StartAnswer("57" * 32, 1)
+    def begun(form: StartRequest) -> StartResponse:
+        return StartResponse("57" * 32, 1)
 
-    def lapsed(form: StartForm) -> StartAnswer:
+    def lapsed(form: StartRequest) -> StartResponse:
         raise Refusal(409, "permit_expired", "ask again")
 
     node.starts = [begun, lapsed]
     assert bench.run("--json", command=("true",)).json["status"] == 0
-    starts = [form.asset.rpartition("/")[2] for form in node.said("/v1/starts", StartForm)]
+    starts = [form.asset.rpartition("/")[2] for form in node.said("/v1/starts", StartRequest)]
     assert starts == ["released", "second", "second", "third"]
 
 
@@ -167,7 +167,7 @@ def test_cells_beyond_the_header_are_not_promoted(node: FakeNode, bench: Bench) 
 def test_a_sample_has_the_groups_of_what_the_command_wrote(
     node: FakeNode, bench: Bench, sites: tuple[str, ...]
 ) -> None:
-    decide = restricted(["time", "site"], TermForm("min_group_rows", {"column": "site", "rows": 3}))
+    decide = restricted(["time", "site"], CodedReason("min_group_rows", {"column": "site", "rows": 3}))
     node.otherwise = lambda form: replace(decide(form), way="sampled")
     bench.intent.write_text(f'{bench.intent.read_text()}beyond_permit = "discard"')
     text = "time,site\n" + "".join(f"1,{site}\n" for site in sites)

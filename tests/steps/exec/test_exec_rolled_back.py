@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from api_calls import solo
-from comity.node.client import VerificationForm
+from comity.node.client import VerificationRequest
 from exec_runs import Bench, Done
 from houses import RunningHouse
 
@@ -36,7 +36,7 @@ async def run(bench: Bench, asset: str, script: str, inputs: str = "") -> Any:
 
 
 async def fail(house: RunningHouse, version: str) -> None:
-    form = VerificationForm(version, "failed")
+    form = VerificationRequest(version, "failed")
     assert (await house.ask(lambda client: client.verify_version(form), "operator")).counts
 
 

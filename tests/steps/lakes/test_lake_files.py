@@ -14,7 +14,7 @@ from pyiceberg.table import StaticTable
 
 import comity
 from comity.node.cli.terminal.options import CommonOptions
-from comity.steps.lakes.delta import Delta
+from comity.steps.lakes.delta import DeltaSnapshot
 from comity.steps.lakes.delta_history import DeltaHistory
 from comity.steps.lakes.iceberg_history import IcebergHistory
 from comity.steps.lakes.writing import LakeOutput
@@ -364,6 +364,6 @@ def test_a_delta_table_of_spark_keeps_the_year_9999(tmp_path):
     (log := tmp_path / f"_delta_log/{0:020}.json").write_text(
         re.sub(r'"size":\d+', f'"size":{file.stat().st_size}', log.read_text())
     )
-    lake = Delta(deltalake.DeltaTable(tmp_path), None, {})
+    lake = DeltaSnapshot(deltalake.DeltaTable(tmp_path), None, {})
     assert lake.table().equals(rows)
     assert next(iter(lake.seen_with_deleted_rows().parts(["valid_to"]))).equals(rows)

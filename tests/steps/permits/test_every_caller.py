@@ -16,7 +16,7 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
-from comity.node.client import PermittedOutput, StepAnswer, TermForm
+from comity.node.client import CodedReason, PermittedOutput, StepResponse
 from comity.protocol.decision_inputs.column_classes import column_key, key_in_policy
 from comity.protocol.decision_inputs.value_obligations import text_in_term
 from comity.steps.agent_queries.extracts import permitted_part
@@ -31,7 +31,7 @@ from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.storage.interfaces import MeasuredVersion, Slot, WrittenFile
+from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion, WrittenFile
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.original_types import typed
@@ -42,19 +42,19 @@ from visits import COUNTED, by_persons, visits
 
 Columns = dict[str, list[Any]]
 Caller = Callable[[pa.Table, PermittedOutput, Path], Any]
-SLOT = Slot(("made",))
-HIDE = TermForm("fixed", {"columns": "email", "value": "x"})
-FLAG = TermForm("without_flagged", {"column": "out"})
-AT_LEAST = TermForm("min_count", {"column": "patients", "least": 5})
-BY_WARD, BY_DAY = (TermForm("min_group_rows", {"column": name, "rows": 2}) for name in ("ward", "day"))
-BY_BOTH = TermForm("min_group_rows", {"columns": "ward|the_x0020_day", "rows": 2})
+SLOT = AssetPartition(("made",))
+HIDE = CodedReason("fixed", {"columns": "email", "value": "x"})
+FLAG = CodedReason("without_flagged", {"column": "out"})
+AT_LEAST = CodedReason("min_count", {"column": "patients", "least": 5})
+BY_WARD, BY_DAY = (CodedReason("min_group_rows", {"column": name, "rows": 2}) for name in ("ward", "day"))
+BY_BOTH = CodedReason("min_group_rows", {"columns": "ward|the_x0020_day", "rows": 2})
 PAIRS = {"ward": [*"xxyyxyxx"], "The day": [1, 1, 2, 2, 2, 1, None, None]}
 MASK = " n/ä, (😀) _x0041_"
-HIDE_CLASS = TermForm("fixed", {"class": "personal", "_keys": key_in_policy("*email").hex(), "value": "x"})
-FLAG_CLASS = TermForm("without_flagged", {"class": "opt_out", "_keys": column_key("out").hex()})
+HIDE_CLASS = CodedReason("fixed", {"class": "personal", "_keys": key_in_policy("*email").hex(), "value": "x"})
+FLAG_CLASS = CodedReason("without_flagged", {"class": "opt_out", "_keys": column_key("out").hex()})
 
 
-def permit(columns: str, *obligations: TermForm) -> PermittedOutput:
+def permit(columns: str, *obligations: CodedReason) -> PermittedOutput:
     return permit_of("north/made", columns.split(), obligations)
 
 
@@ -102,12 +102,12 @@ APPLIED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
     "two columns, one missing": ({"ward": [*"xx"]}, permit("", BY_BOTH), "obligation_column_missing"),
     "any text": (
         {"a": ["e"]},
-        permit("a", TermForm("fixed", {"columns": "a", "text": text_in_term(MASK)})),
+        permit("a", CodedReason("fixed", {"columns": "a", "text": text_in_term(MASK)})),
         {"a": [MASK]},
     ),
     "half a character": (
         {"a": [1]},
-        permit("a", TermForm("fixed", {"columns": "a", "text": "_xD800_"})),
+        permit("a", CodedReason("fixed", {"columns": "a", "text": "_xD800_"})),
         "obligation_invalid",
     ),
     "classes": (
@@ -186,7 +186,7 @@ def dbt_checks(table: pa.Table, permitted: PermittedOutput, _: Path) -> list[str
 
 
 def older_rows(table: pa.Table, permitted: PermittedOutput, _: Path) -> Any:
-    held = OutputUnderPermit(StepAnswer("", "restrict"), permitted, (), None)
+    held = OutputUnderPermit(StepResponse("", "restrict"), permitted, (), None)
     return within_permit(
         MeasuredVersion("", 0, ""), seen_in(table), held, ValueSummary(had_data=True)
     ).columns
@@ -275,7 +275,7 @@ def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tm
 @pytest.mark.parametrize("columns", ["ward", "ward patient"])
 def test_hidden_persons_count_only_if_comity_has_built_the_table(columns: str, tmp_path: Path) -> None:
     table = {name: visits(a=["p_" + each * 32 for each in "01"])[name] for name in columns.split()}
-    permitted = permit(columns, by_persons(), TermForm("pseudonym", {"column": "patient"}))
+    permitted = permit(columns, by_persons(), CodedReason("pseudonym", {"column": "patient"}))
     found = results(CHECKING, "", (table, permitted), tmp_path)
     assert found.pop("dbt") == columns.split()
     assert all(isinstance(each, UnwritableError) for each in found.values())

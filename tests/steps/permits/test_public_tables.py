@@ -13,10 +13,10 @@ import pandas as pd
 import pytest
 
 from comity.steps.enforcement.copy_matching import LoadedColumns, matches
-from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.contact_search import contacts_in
 from comity.steps.tables.column_values import columns_in_memory
-from comity.steps.tables.contact_values import ContactSearch
+from comity.steps.tables.contact_values import PiiScanner
 
 FOLDER = os.environ.get("COMITY_PUBLIC_TABLES", "")
 pytestmark = pytest.mark.skipif(not FOLDER, reason="COMITY_PUBLIC_TABLES names no folder")
@@ -79,7 +79,7 @@ def test_the_search_of_values_finds_nothing(name):
     with duckdb.connect() as connection:
         for file in sorted(Path(FOLDER, name).iterdir()):
             texts = connection.sql(query := f"select columns(*)::text from '{file}'")
-            assert contacts_in(DuckDB(connection), f"({query})", texts.columns) == {}
+            assert contacts_in(DuckDBEngine(connection), f"({query})", texts.columns) == {}
             for column in columns_in_memory(texts.df()):
-                (search := ContactSearch()).add(column.read())
+                (search := PiiScanner()).add(column.read())
                 assert search.findings() == {}, column.name

@@ -10,7 +10,7 @@ import duckdb
 import pytest
 from msgspec.structs import replace
 
-from comity.protocol.pooling.aggregates import Answer, Count, QuestionError, Row, Sum
+from comity.protocol.pooling.aggregates import AggregateRow, Count, PooledQueryError, SiteResponse, Sum
 from comity.steps.pooling.compiler import compile_question, site_sql
 from comity.steps.pooling.result_table import require_runs, result_table
 from comity.steps.tables.duckdb_types import quoted
@@ -101,7 +101,7 @@ def unchecked_answer(database, plan, site):
     query = f"SELECT {', '.join(items)} FROM visits WHERE {site} AND {plan.where or 'true'} GROUP BY ALL"
     keys = len(plan.groups)
     rows = (
-        Row(
+        AggregateRow(
             row[:keys],
             tuple(
                 Sum(*cell) if isinstance(cell, list) else Count(str(cell), str(cell)) for cell in row[keys:]
@@ -110,7 +110,7 @@ def unchecked_answer(database, plan, site):
         for row in database.execute(query).fetchall()
     )
     parts = tuple(unchecked_answer(database, part, site).rows for part in plan.parts)
-    return Answer(plan, 5, tuple(rows), no_others=True, parts=parts)
+    return SiteResponse(plan, 5, tuple(rows), no_others=True, parts=parts)
 
 
 def run_on_extremes(database, plan):
@@ -251,7 +251,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("sql", REFUSED)
 def test_a_refusal_says_what_to_write(sql):
-    with pytest.raises(QuestionError, match=re.escape(REFUSED[sql])):
+    with pytest.raises(PooledQueryError, match=re.escape(REFUSED[sql])):
         require_runs(compiled(sql))
 
 
@@ -260,7 +260,7 @@ def test_a_refusal_says_what_to_write(sql):
     "test", ["age IS NULL = died", "died = NOT died IS TRUE", "NOT age IN (1) + 1", "1 = 2 > 3"]
 )
 def test_operators_that_parsers_group_differently_need_brackets(test):
-    with pytest.raises(QuestionError, match="Put parentheses"):
+    with pytest.raises(PooledQueryError, match="Put parentheses"):
         compiled(f"SELECT ward, count(*) FROM visits GROUP BY ALL HAVING {test}")
 
 
@@ -286,7 +286,7 @@ def test_no_text_takes_long():
         )
     for text in texts:
         began = time.thread_time()
-        with pytest.raises(QuestionError):
+        with pytest.raises(PooledQueryError):
             compiled(f"SELECT {text} FROM visits")
         assert time.thread_time() - began < 2, text[:40]
 
@@ -301,7 +301,7 @@ def test_a_mutated_question_is_refused_or_fails_for_no_value(database):
             other = dice.choice(questions)
             place, start = dice.randrange(len(words)), dice.randrange(len(other))
             words[place : place + dice.randrange(3)] = other[start : start + dice.choice((0, 1, 1, 1, 2, 4))]
-        with suppress(QuestionError):
+        with suppress(PooledQueryError):
             plans.add(compiled(" ".join(words)).plan)
     assert len(plans) > 25
     for plan in {part for whole in plans for part in (whole, *whole.parts)}:

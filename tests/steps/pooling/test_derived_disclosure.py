@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from comity.protocol.pooling.aggregates import Sum
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.offer_warnings import describe_risks
-from comity.steps.pooling.response_history import Entry, Memory
+from comity.steps.pooling.response_history import HistoryEntry, ResponseHistory
 from comity.steps.tables.pandas_types import pa, pd
 from pooling_sites import KEY, open_site
 
@@ -41,7 +41,7 @@ def offer(site, frame, *columns):
     }
     frame = frame.assign(id=frame.index, n=frame.index, sex=np.where(frame.index % 2, "male", "female"))
     site.offer(
-        pa.Table.from_pandas(frame, preserve_index=False), Terms("t", (*terms.values(),), 5, 500, "id")
+        pa.Table.from_pandas(frame, preserve_index=False), TableTerms("t", (*terms.values(),), 5, 500, "id")
     )
 
 
@@ -51,7 +51,7 @@ def query_withheld(site, *names, where="", **options):
 
 
 def draft_as_0_5(site, sql):
-    entry = msgspec.msgpack.decode(site.draft(sql, let_go=True).entry, type=Entry)
+    entry = msgspec.msgpack.decode(site.draft(sql, let_go=True).entry, type=HistoryEntry)
     return replace(entry, layers=[replace(layer, summed=b"") for layer in entry.layers])
 
 
@@ -78,7 +78,7 @@ def test_relation_applies_across_queries_and_restarts(site, first):
     for _ in range(2):
         assert query_withheld(site, last, *others) == [last]
         site.memory.close()
-        site.memory = Memory.open(site.path, KEY)
+        site.memory = ResponseHistory.open(site.path, KEY)
         offer(site, make_trial())
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from comity.protocol.pooling.aggregates import Answer, Count, Sum
+from comity.protocol.pooling.aggregates import Count, SiteResponse, Sum
 from pooling_sites import open_site
 from study_patients import CATEGORIES, PATIENTS, THIN_SEX, Category, made_up_patients, random_question
 
@@ -28,7 +28,7 @@ SIZES = [300, pytest.param(3_000, marks=FURTHER)]
 TABLE_ONE = "DESCRIBE SELECT * FROM t GROUP BY sex"
 
 
-def large_figures(database: Any, answer: Answer) -> Iterator[tuple[Any, str]]:
+def large_figures(database: Any, answer: SiteResponse) -> Iterator[tuple[Any, str]]:
     """Each count and sum with enough persons, and the cause if it is not exact."""
     plan = answer.plan
     cells = {row.group: row.cells for row in answer.rows}

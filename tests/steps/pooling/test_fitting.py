@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.terms import Column, ColumnType, Terms
-from comity.steps.pooling.column_conversion import FittedColumns, fit, read_offered
+from comity.protocol.pooling.terms import Column, ColumnType, TableTerms
+from comity.steps.pooling.column_conversion import ConvertedColumns, fit, read_offered
 from comity.steps.tables.pandas_types import pa
 
-terms_of = partial(Terms, least_group=5, questions_per_day=500, name="t")
+terms_of = partial(TableTerms, least_group=5, questions_per_day=500, name="t")
 
 
-def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> FittedColumns:
+def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> ConvertedColumns:
     terms = terms_of(columns=(Column(name="a", type=kind, key=True, places=2, values=listed),))
     return fit(pa.table({"A": cells}), terms, {}, {"a": mapping})
 

@@ -8,17 +8,17 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling import span_cache, spans
 from comity.steps.pooling.disclosure_checks import in_fifth_edition
-from comity.steps.pooling.isolation import Isolation
+from comity.steps.pooling.isolation import IsolationCheck
 from comity.steps.pooling.layers import GROUPS
-from comity.steps.pooling.response_history import Entry, Memory
-from comity.steps.pooling.site_table import Cut
+from comity.steps.pooling.response_history import HistoryEntry, ResponseHistory
+from comity.steps.pooling.site_table import DataCut
 from comity.steps.tables.pandas_types import pa
 from pooling_sites import KEY, open_site
 
-TERMS = Terms(
+TERMS = TableTerms(
     "t",
     (
         Column("n", "integer", key=True),
@@ -102,7 +102,7 @@ def test_the_bounds_never_pass_a_span_that_isolates_few_persons(seed, monkeypatc
         projection = np.linalg.pinv(vectors) @ vectors
         _, examples, atom = np.unique(vectors.T, axis=0, return_index=True, return_inverse=True)
         on_atoms = projection[np.ix_(examples, examples)]
-        passes = Isolation(atom.ravel(), person, len(examples), 3).passes(
+        passes = IsolationCheck(atom.ravel(), person, len(examples), 3).passes(
             np.arange(len(examples)), on_atoms.diagonal(), lambda atoms, p=on_atoms: p[np.ix_(atoms, atoms)]
         )
         pairs = (np.isin(person, [0, *pair]) for pair in itertools.combinations(set(person) - {0}, 2))
@@ -172,13 +172,13 @@ def test_the_cache_of_spans_changes_no_answer(tmp_path):
 
 
 def test_a_draft_of_the_earlier_release_is_made_again_and_that_release_cannot_open_the_memory(site):
-    entry = msgspec.msgpack.decode(site.draft("SELECT count(*) FROM t").entry, type=Entry)
+    entry = msgspec.msgpack.decode(site.draft("SELECT count(*) FROM t").entry, type=HistoryEntry)
     site.memory.hold("old", msgspec.msgpack.encode(replace(entry, has_passed=False)))
     assert not site.memory.commit("old")
     site.memory.close()
     with sqlite3.connect(site.path) as database:
         database.execute("PRAGMA user_version = 1")
-        site.memory = Memory.open(site.path, KEY)
+        site.memory = ResponseHistory.open(site.path, KEY)
         assert database.execute("PRAGMA user_version").fetchone() == (2,)
     database.close()
 
@@ -192,17 +192,19 @@ def test_the_fifth_edition_gets_only_its_own_causes(site):
 
 
 def test_new_rows_wait_for_the_next_cut_and_corrections_do_not(site):
-    site.offer(people(), TERMS, cut=Cut("first", is_new=True))
+    site.offer(people(), TERMS, cut=DataCut("first", is_new=True))
     first = site.ask(f"{ROWS}, sum(x)")
     later = people(110, x=[*(str(n % 7 + 5) for n in range(104)), *["no number"] * 6])
-    site.offer(later.take(np.arange(110)[::-1]), TERMS, cut=Cut("first"))
+    site.offer(later.take(np.arange(110)[::-1]), TERMS, cut=DataCut("first"))
     assert (site.ask(f"{ROWS}, sum(x)"), site.table.waiting_rows) == (first, 6)
-    site.offer(people(110, x=[n % 7 + 6 for n in range(110)]), TERMS, kept=range(6, 110), cut=Cut("first"))
+    site.offer(
+        people(110, x=[n % 7 + 6 for n in range(110)]), TERMS, kept=range(6, 110), cut=DataCut("first")
+    )
     assert site.ask(f"{ROWS}, sum(x)") == ["98", "882/98"]
-    site.offer(people(110), TERMS, cut=Cut("second", is_new=True))
+    site.offer(people(110), TERMS, cut=DataCut("second", is_new=True))
     assert site.ask(ROWS) == ["110"]
 
 
 def test_a_cut_that_the_memory_does_not_know_has_no_rows(site):
-    site.offer(people(), TERMS, cut=Cut("unknown"))
+    site.offer(people(), TERMS, cut=DataCut("unknown"))
     assert (site.table.lacks_cut, site.ask(ROWS)) == (True, [])

@@ -11,7 +11,7 @@ import pytest
 from comity.node.cli.membership.sample_tables import proposed_tables
 from comity.node.coalition.governance_files import read_policy
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.terms import Terms
+from comity.protocol.pooling.terms import TableTerms
 from comity.steps.tables.arrow import pa, pq
 
 ROWS = range(200)
@@ -19,7 +19,7 @@ PATIENTS = [f"p{row // 2}" for row in ROWS]
 MANY = [40 + row * 7 % 61 for row in ROWS]
 
 
-def proposed(folder: Path, columns: dict[str, Any], *persons: str) -> tuple[Terms, str]:
+def proposed(folder: Path, columns: dict[str, Any], *persons: str) -> tuple[TableTerms, str]:
     """The terms as a policy reads them, and the notes."""
     pq.write_table(pa.table({"sex": ["F", "F", "M", "M"] * 50, **columns}), folder / "t.parquet")
     text, notes = proposed_tables([str(folder / "t.parquet")], persons, "")

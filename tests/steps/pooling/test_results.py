@@ -16,7 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.pooling.aggregates import Bins, Cause, Count, Row, Sum, Withheld
+from comity.protocol.pooling.aggregates import AggregateRow, Bins, Count, InexactCause, Sum, WithheldCell
 from comity.protocol.pooling.display_tables import figure_table
 from comity.protocol.pooling.merging import pool_answers, quantile_bounds
 from comity.protocol.pooling.response_validation import decode_answer_file
@@ -62,7 +62,7 @@ def test_one_sites_sum_is_not_divided_by_the_count_of_two():
     result = result_of(
         "sum(days) / count(*), coalesce(sum(days), 0)",
         {"x": [Sum("50", "10"), 10]},
-        {"x": [Withheld("earlier"), 10]},
+        {"x": [WithheldCell("earlier"), 10]},
         by_site=True,
     )
     assert result.texts == (
@@ -77,15 +77,15 @@ def test_one_sites_sum_is_not_divided_by_the_count_of_two():
 
 def test_each_figure_has_its_own_sites_and_takes_no_name_of_the_question():
     result = result_of(
-        "count(*) n, avg(days) n_sites", {"x": [9, Sum("9", "9")]}, {"x": [9, Withheld("values")]}
+        "count(*) n, avg(days) n_sites", {"x": [9, Sum("9", "9")]}, {"x": [9, WithheldCell("values")]}
     )
     (row,) = result.table.to_pylist()
     assert (row["n_sites_1"], row["n_sites"], row["n_sites_sites"]) == ("2 of 2", 1.0, "1 of 2")
 
 
 def test_each_cause_has_its_own_note():
-    causes = set(get_args(Cause)) - {"", "rounded"}
-    notes = {result_of("avg(days)", {"x": [Withheld(cause)]}).notes[1] for cause in causes}
+    causes = set(get_args(InexactCause)) - {"", "rounded"}
+    notes = {result_of("avg(days)", {"x": [WithheldCell(cause)]}).notes[1] for cause in causes}
     assert len(notes) == len(causes)
 
 
@@ -95,7 +95,8 @@ def test_a_share_takes_its_total_from_the_sites():
     )
     given = answers(question, {"x": [30], "y": [18]}, {"x": [47]})
     whole = {
-        name: replace(answer, parts=((Row((), (Count("50", "50"),)),),)) for name, answer in given.items()
+        name: replace(answer, parts=((AggregateRow((), (Count("50", "50"),)),),))
+        for name, answer in given.items()
     }
     assert [row[:3] for row in result_table(question, whole).texts] == [
         ("x", "77", "100"),

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from comity.protocol.pooling.aggregates import QuestionError
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.aggregates import PooledQueryError
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling import response_history
 from comity.steps.pooling.column_conversion import read_offered
-from comity.steps.pooling.response_history import HOLD_S, Memory
+from comity.steps.pooling.response_history import HOLD_S, ResponseHistory
 from comity.steps.tables.pandas_types import pa, pc
 from pooling_sites import KEY, Site, made_up_visits, open_site
 
-TERMS = Terms(
+TERMS = TableTerms(
     least_group=5,
     questions_per_day=500,
     name="t",
@@ -179,9 +179,9 @@ def test_only_terms_with_zeros_show_that_nothing_is_there(site: Site) -> None:
 @pytest.mark.slow
 def test_an_answer_has_bounds(site: Site) -> None:
     site.offer(people(50_005, ward=[n // 5 for n in range(50_005)]), NO_PERSON)
-    with pytest.raises(QuestionError, match="10,000 groups"):
+    with pytest.raises(PooledQueryError, match="10,000 groups"):
         site.ask(ROWS, by="ward")
-    with pytest.raises(QuestionError, match="bytes"):
+    with pytest.raises(PooledQueryError, match="bytes"):
         site.ask("count(*), count(x), sum(x)", "ward > 0", "ward", lost=True)
     assert site.draft("SELECT n, count(*) FROM t GROUP BY n").withheld[199:] == [
         ("other groups", "other aggregates", "list truncated")
@@ -191,7 +191,7 @@ def test_an_answer_has_bounds(site: Site) -> None:
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("terms", [TERMS, NO_PERSON], ids=["persons", "rows"])
 @pytest.mark.parametrize("change", ["order", "added", "aged", "two", "ids", "renamed", "terms", "duplicate"])
-def test_rows_are_recognised_in_a_new_version(site: Site, terms: Terms, change: str) -> None:
+def test_rows_are_recognised_in_a_new_version(site: Site, terms: TableTerms, change: str) -> None:
     dropped = [] if terms.person else ["id"]
     site.offer(people().drop_columns(dropped), terms)
     site.ask("count(*), sum(x)", by="sex")
@@ -264,7 +264,7 @@ def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
         site.memory.hold(str(end), draft.entry)
     site.memory.close()
     now = [time.time()]
-    reopened = Memory.open(site.path, KEY, lambda: now[0])
+    reopened = ResponseHistory.open(site.path, KEY, lambda: now[0])
     assert reopened
     site.memory = reopened
     assert list(map(reopened.commit, ["80", "79", "50", "80", "other"])) == [
@@ -283,11 +283,11 @@ def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
 def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
     site.ask(ROWS)
     stored, copy = site.path.read_bytes(), tmp_path / "copy"
-    assert Memory.open(copy, KEY) is None
-    assert Memory.open(site.path, b"another key") is None
+    assert ResponseHistory.open(copy, KEY) is None
+    assert ResponseHistory.open(site.path, b"another key") is None
     for damaged in (b"", b"text" * 500, stored[: len(stored) // 2], stored.replace(b"counts", b"mounts")):
         copy.write_bytes(damaged)
-        assert Memory.open(copy, KEY) is None
+        assert ResponseHistory.open(copy, KEY) is None
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ import duckdb
 import numpy as np
 import pytest
 
-from comity.protocol.pooling.aggregates import Answer, Cell, Count, Figure, Sum
+from comity.protocol.pooling.aggregates import Aggregate, Cell, Count, SiteResponse, Sum
 from comity.steps.tables.pandas_types import pa
 from pooling_sites import Site, made_up_visits, open_site
 from subtraction_oracle import Entry, Span
@@ -116,7 +116,7 @@ class Hospital:
         }
 
 
-def entries_of(figure: Figure, rows: list[dict[str, Any]]) -> tuple[str, frozenset[Entry]]:
+def entries_of(figure: Aggregate, rows: list[dict[str, Any]]) -> tuple[str, frozenset[Entry]]:
     """The kind of a figure, and the entries that it adds up."""
     if figure.kind == "persons":
         return "persons", frozenset(Entry(row["patient_id"]) for row in rows) - {Entry(None)}
@@ -139,7 +139,7 @@ def is_exact(cell: Cell, count: int) -> bool:
 
 
 def exact_figures(
-    answer: Answer, rows: dict[Any, list[dict[str, Any]]]
+    answer: SiteResponse, rows: dict[Any, list[dict[str, Any]]]
 ) -> list[tuple[str, frozenset[Entry]]]:
     exact = []
     for row in answer.rows:

@@ -10,7 +10,15 @@ from msgspec.structs import replace
 
 import pooling_sites
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.aggregates import Answer, Bins, Count, Figure, Row, Sum, Withheld
+from comity.protocol.pooling.aggregates import (
+    Aggregate,
+    AggregateRow,
+    Bins,
+    Count,
+    SiteResponse,
+    Sum,
+    WithheldCell,
+)
 from comity.protocol.pooling.display_tables import cut_notes, figure_table
 from comity.protocol.pooling.merging import pool_answers
 from comity.protocol.pooling.terms import Column
@@ -35,13 +43,15 @@ def answer(parts=PARTS, question=QUESTION):
     def cell(given):
         return Count(str(given), str(given)) if isinstance(given, int) else given
 
-    rows, *others = (tuple(Row(group, tuple(map(cell, part[group]))) for group in part) for part in parts)
-    return Answer(question.plan, 5, rows, parts=tuple(others))
+    rows, *others = (
+        tuple(AggregateRow(group, tuple(map(cell, part[group]))) for group in part) for part in parts
+    )
+    return SiteResponse(question.plan, 5, rows, parts=tuple(others))
 
 
 def thin():
     """Two sites. The second site withholds the mean and the bins of the men."""
-    male = [20, *[Withheld("remainder")] * 3]
+    male = [20, *[WithheldCell("remainder")] * 3]
     return {"a": answer(), "b": answer((*PARTS[:3], {("female",): AGE, ("male",): male}, *PARTS[4:]))}
 
 
@@ -94,7 +104,7 @@ def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path
 
 
 def test_mean_and_sd_are_each_labeled_with_their_own_sites():
-    no_sd = answer((*PARTS[:2], {(): [40, Sum("1600", "40"), Withheld("values"), BINS]}, *PARTS[3:]))
+    no_sd = answer((*PARTS[:2], {(): [40, Sum("1600", "40"), WithheldCell("values"), BINS]}, *PARTS[3:]))
     label = "mean 2 of 2, SD 1 of 2"
     assert result_table(QUESTION, {"a": answer(), "b": no_sd}).texts[2][1:3] == (
         f"40.00 (2.00) ({label})",
@@ -180,13 +190,15 @@ def test_each_plan_of_the_compiler_is_read_back(person, items, group):
         lambda parts: parts[::-1],
         lambda parts: (*parts, *parts[-2:]),
         lambda parts: (*parts[:-1], replace(parts[-1], where="died")),
-        lambda parts: (*parts[:-1], replace(parts[-1], figures=(Figure("rows"), Figure("persons")))),
+        lambda parts: (*parts[:-1], replace(parts[-1], figures=(Aggregate("rows"), Aggregate("persons")))),
     ],
 )
 def test_a_plan_with_figures_that_the_table_would_hide_is_refused(change):
     plan = replace(QUESTION.plan, parts=change(QUESTION.plan.parts))
     with pytest.raises(DecodeError, match="not a valid Table 1 plan"):
-        figure_table(VISITS, pool_answers(VISITS, {"a": Answer(plan, 5, (), parts=((),) * len(plan.parts))}))
+        figure_table(
+            VISITS, pool_answers(VISITS, {"a": SiteResponse(plan, 5, (), parts=((),) * len(plan.parts))})
+        )
 
 
 def test_counts_above_their_total_are_refused():

@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from comity.node.cli.membership.sample_tables import proposed_tables
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.column_conversion import fit, read_offered
 from comity.steps.pooling.offered_files import assumed_encoding
 from comity.steps.tables.arrow import pa, pq
 from pooling_sites import open_site
 
-TERMS = Terms("visits", (Column("at", "date", key=True),), 5, 500, "id")
+TERMS = TableTerms("visits", (Column("at", "date", key=True),), 5, 500, "id")
 INSTANTS = ["2023-12-31 23:00:00+00", "2024-06-30 22:30:00.5+00", "1960-03-04 03:00:00+00"]
 
 

@@ -90,7 +90,7 @@ def test_a_query_that_fails_in_the_write_leaves_the_old_table(node, warehouse):
     assert tables_in(warehouse) == ["export"]
 
 
-class Killed(adapter.Spark):
+class Killed(adapter.SparkEngine):
     """A writer that ends without another statement."""
 
     def run(self, sql):
@@ -103,7 +103,7 @@ class Killed(adapter.Spark):
 def test_the_next_writer_removes_the_staging_table_of_a_killed_one(warehouse, monkeypatch, has_switched):
     monkeypatch.setattr(adapter, "LEASE_SECONDS", 0.6)
     warehouse.run("create table {s}.export as select 1 as id")
-    killed, engine = Killed(warehouse.connection()), adapter.Spark(warehouse.connection())
+    killed, engine = Killed(warehouse.connection()), adapter.SparkEngine(warehouse.connection())
     name = engine.find_table((warehouse.schema, "export"))
     killed.replace(name, ["id"], "(select 2 as id)", "")
     ((_, commit),) = killed._pending.values()
@@ -126,7 +126,7 @@ def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
     warehouse.run("create table {s}.export as select 0 as id")
 
     def write(number):
-        engine = adapter.Spark(warehouse.connection())
+        engine = adapter.SparkEngine(warehouse.connection())
         with engine.transaction(writes=True):
             name = engine.find_table((warehouse.schema, "export"))
             engine.replace(name, ["id"], f"(select {number} as id)", f"id = {number}")
@@ -148,7 +148,7 @@ def test_a_table_that_cannot_be_replaced_in_one_step_is_refused(node, warehouse,
 
 def test_a_digest_tells_values_apart_whatever_the_session_has_set(warehouse):
     session = warehouse.connection().newSession()
-    engine, time = adapter.Spark(session), "timestamp_micros(1700000000000001)"
+    engine, time = adapter.SparkEngine(session), "timestamp_micros(1700000000000001)"
 
     def hashes(texts, copies=2):
         rows = f"(select {time} t, array({time}) ts, 0.00000001 d, array({texts}) texts from range({copies}))"
@@ -166,7 +166,7 @@ def test_a_large_table_is_hashed_in_more_tasks_to_the_specified_digest(warehouse
     monkeypatch.setattr(adapter, "_TASKS_MIN", 1)
     # Spark estimates the size without the filter.
     engine, rows = (
-        adapter.Spark(warehouse.connection()),
+        adapter.SparkEngine(warehouse.connection()),
         "(select id % 100 n from range(400000) where id < 200)",
     )
     hashes = sorted(hashlib.sha256(b"%d" % number).hexdigest() + "2," for number in range(100))
@@ -182,7 +182,7 @@ def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
         def __reduce__(self):
             return __import__, ("comity.absent",)
 
-    engine, lacking = adapter.Spark(warehouse.connection()), Lacking()
+    engine, lacking = adapter.SparkEngine(warehouse.connection()), Lacking()
     with engine.transaction(writes=False):
         computed = engine.computed("range(1)", "id", lambda _: lacking, "string")
         with pytest.raises(EngineFailedError, match="comity package is not installed on the Spark executors"):
@@ -190,7 +190,7 @@ def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
 
 
 def test_a_catalogue_that_renames_nothing_gets_the_statement_that_creates_the_table(warehouse):
-    class Glue(adapter.Spark):
+    class Glue(adapter.SparkEngine):
         def run(self, sql):
             if " rename to " in sql:
                 raise RuntimeError("java.lang.UnsupportedOperationException: Table rename is not supported")

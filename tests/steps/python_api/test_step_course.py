@@ -19,7 +19,7 @@ import pandas as pd
 import pytest
 
 import comity
-from comity.node.client import NotPermittedError, TermForm
+from comity.node.client import CodedReason, NotPermittedError
 from comity.node.messages.catalog import pages
 from houses import DEADLINE_S
 from lineage_events import checked, names
@@ -154,7 +154,7 @@ def test_each_cause_that_stops_a_step_declares_whether_a_retry_helps():
         (["intent_expired", "credential_revoked"], False),
         (["owner_silent"], False),
     ):
-        assert comity.StepRefused("", list(map(TermForm, codes))).retryable == is_retryable
+        assert comity.StepRefused("", list(map(CodedReason, codes))).retryable == is_retryable
 
 
 @pytest.mark.quick

@@ -19,9 +19,9 @@ import comity
 import command_line
 from comity.dagster_bridge import partner_assets, partner_sensor
 from comity.node.client import NodeError
-from comity.node.client.governance_schemas import DeletionForm, ReleaseForm
+from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.clock import SystemClock
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from comity_process import PIPE, ComityProcess
 from s3_server import all_contents, bucket, s3_server, set_versioning
 from scripted import copy, files, make
@@ -94,7 +94,7 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
     copy(RELEASED, "pooled", **theirs)
     cursor = sensor.evaluate_tick(dg.build_sensor_context()).cursor
     with pytest.raises(NodeError, match="must be an out-of-date version written by your organization"):
-        north.bridge.deleted(DeletionForm(north.version("released", "study")["actuation"], "store", 1))
+        north.bridge.deleted(DeletionRequest(north.version("released", "study")["actuation"], "store", 1))
 
     withdraw(ours, GONE.decode())
     eventually(lambda: institute.bridge.out_of_date("exchange"))
@@ -226,7 +226,7 @@ def test_after_a_restore_only_copies_count_that_were_made(here):
     make("released", **ours)
     copied = make("released", **ours).versions[0].record
     file = backup(north)
-    release = ReleaseForm(copied, INSTITUTE, copying=True)
+    release = ReleaseRequest(copied, INSTITUTE, copying=True)
     lost = north.bridge.releasable(release).record
     (record,) = (
         observation for observation in north.records("study", "observation") if observation.id.hex() == lost
@@ -306,6 +306,6 @@ def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
     withdraw(lists, GONE.decode(), "Cy_zq")
     eventually(lambda: len(north.bridge.out_of_date("store")) == 7)
     storage = ours["store"].in_place
-    storage.stage(Slot(("released",), ""), storage.prepare(pa.table({"name": ["Cy_zq"]})))
+    storage.stage(AssetPartition(("released",), ""), storage.prepare(pa.table({"name": ["Cy_zq"]})))
     assert "staged table" in north.comity(*words, "--yes", status=1)["left"][0]
     assert deleted() == 5

@@ -9,15 +9,15 @@ import pandas as pd
 import pytest
 
 import comity
-from comity.node.client import ReadAnswer
+from comity.node.client import ReadResponse
 from comity.protocol.serialization.encoding import pack
-from comity.steps.project_stores.stored_content import KeptInput, declared_content, file_content
+from comity.steps.project_stores.stored_content import ProjectStoreInput, declared_content, file_content
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import are_aliases, slot_of_file
 from comity.steps.storage.exchange.location import FolderExchange, name_of
 from comity.steps.storage.files.storage import FilesStorage, PreparedFile
-from comity.steps.storage.input_asset import NotAdmittedError, admitted
-from comity.steps.storage.interfaces import FileError, Slot
+from comity.steps.storage.input_asset import InputRejectedError, admitted
+from comity.steps.storage.interfaces import AssetPartition, FileError
 from scripted import make, running_clinic
 
 DS_STORE = b"\0\0\0\1Bud1\0\0"
@@ -57,14 +57,14 @@ def ignore_case(monkeypatch, root):
 @pytest.mark.parametrize("suffix", ["", "ü" * 60], ids=["short", "long"])
 def test_partitions_that_differ_in_case_have_separate_files(tmp_path, monkeypatch, existing, suffix):
     storage = FilesStorage(AssetFolder(tmp_path, shared=False), "csv")
-    slots = [Slot(("wards",), key + suffix) for key in ("North", "north", "NORTH")]
+    slots = [AssetPartition(("wards",), key + suffix) for key in ("North", "north", "NORTH")]
     if existing:
         storage.place.write(tmp_path / name_of(["wards"], existing + suffix, "csv"), b"old")
     with monkeypatch.context() as patch:
         ignore_case(patch, tmp_path)
         staged = [storage.stage(slot, PreparedFile(slot.partition.encode())) for slot in slots]
         if existing:
-            assert storage.find(Slot(("wards",), existing + suffix), "").content.file.data == b"old"
+            assert storage.find(AssetPartition(("wards",), existing + suffix), "").content.file.data == b"old"
         for slot, file in zip(slots, staged, strict=True):
             storage.promote(slot, file, b"")
         for slot in slots:
@@ -125,11 +125,11 @@ def test_a_digest_that_includes_ds_store_is_still_admitted(tmp_path):
         (tmp_path / name).write_bytes(content)
     entries = {name: [hashlib.sha256(content).digest(), len(content)] for name, content in files.items()}
     recorded = hashlib.sha256(pack(entries)).hexdigest()
-    asset = KeptInput("rows", partial(declared_content, tmp_path))
+    asset = ProjectStoreInput("rows", partial(declared_content, tmp_path))
     read = partial(
-        admitted, asset, "", lambda version: ReadAnswer(admitted=version.digest == recorded, causes=[])
+        admitted, asset, "", lambda version: ReadResponse(admitted=version.digest == recorded, causes=[])
     )
     assert read().digest == recorded
     (tmp_path / "rows.csv").write_text("n\n2\n")
-    with pytest.raises(NotAdmittedError):
+    with pytest.raises(InputRejectedError):
         read()

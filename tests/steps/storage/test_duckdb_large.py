@@ -19,7 +19,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.duckdb.storage import WrittenTable
 from comity.steps.tables import batches
-from comity.steps.tables.digest import LargeDigest, table_form
+from comity.steps.tables.digest import LargeTableHasher, table_form
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize
 from duckdb_tables import RELEASED, Own, ReadFailedError, consumed, returning
@@ -61,7 +61,7 @@ def make(own: Own, value: Any) -> Any:
 
 @pytest.mark.parametrize("rows", [1, 5_000, ROWS])
 def test_a_stranger_writes_the_same_digest_by_the_page(rows: int) -> None:
-    with LargeDigest(TABLE.schema) as digest:
+    with LargeTableHasher(TABLE.schema) as digest:
         assert sum(map(len, digest.through(TABLE.slice(at, rows) for at in range(0, 9 * rows, rows)))) > 0
         said = digest.result()
     table = TABLE.slice(0, 9 * rows)

@@ -14,14 +14,14 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from comity.node.client import PermittedOutput, StartAnswer
+from comity.node.client import PermittedOutput, StartResponse
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.duckdb.connection import DatabaseBusyError, catalog_of, opened, translated
 from comity.steps.storage.duckdb.large_tables import StoredTable
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.duckdb.versions import write_rows
-from comity.steps.storage.interfaces import FileError, Slot
+from comity.steps.storage.interfaces import AssetPartition, FileError
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.digest import table_digest
 from comity.steps.tables.formats import UnwritableError
@@ -165,9 +165,9 @@ def test_a_file_that_is_no_database_is_named(node: FakeNode, own: Own) -> None:
 
 def test_two_slots_are_written_at_the_same_time(own: Own) -> None:
     storage = own.storage()
-    slots = [Slot((f"asset_{number}",)) for number in range(8)]
+    slots = [AssetPartition((f"asset_{number}",)) for number in range(8)]
 
-    def write(slot: Slot) -> None:
+    def write(slot: AssetPartition) -> None:
         staged = storage.stage(slot, storage.prepare(EVERY_TYPE))
         storage.verify(staged, PERMITTED, NOTHING)
         storage.promote(slot, staged, b"{}")
@@ -276,7 +276,7 @@ def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: O
     ],
 )
 def test_whatever_an_asset_is_called_is_quoted(own: Own, path: tuple[str, ...]) -> None:
-    storage, slot = own.storage(), Slot(path, "it's; --")
+    storage, slot = own.storage(), AssetPartition(path, "it's; --")
     for _ in range(2):
         storage.require_place(slot)
         storage.promote(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
@@ -303,22 +303,22 @@ def test_whatever_an_asset_is_called_is_quoted(own: Own, path: tuple[str, ...]) 
 )
 def test_names_that_are_not_for_assets_are_refused(own: Own, path: tuple[str, ...]) -> None:
     with pytest.raises(ConfigError):
-        own.storage().require_place(Slot(path))
+        own.storage().require_place(AssetPartition(path))
 
 
 def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode, own: Own) -> None:
     made_often(node, own, 1)
     with pytest.raises(ConfigError, match="DuckDB treats their names as identical"):
-        own.storage().require_place(Slot(("Released",)))
+        own.storage().require_place(AssetPartition(("Released",)))
     # Also where it is noticed only when it is staged.
     with pytest.raises(ConfigError):
-        own.storage().stage(Slot(("RELEASED",)), own.storage().prepare(EVERY_TYPE))
+        own.storage().stage(AssetPartition(("RELEASED",)), own.storage().prepare(EVERY_TYPE))
     assert own.tables() == 1
 
 
 def test_a_partition_that_cannot_be_shown_is_refused(own: Own) -> None:
     with pytest.raises(ConfigError, match="cannot be used in a view"):
-        own.storage().require_place(Slot(("released",), "a\x00b"))
+        own.storage().require_place(AssetPartition(("released",), "a\x00b"))
 
 
 @pytest.mark.parametrize(
@@ -337,7 +337,7 @@ def test_a_database_that_is_called_like_a_schema_in_it_is_refused_before_anythin
     storage = DuckDBStorage(tmp_path / file)
     for check in (storage.require_place, lambda slot: storage.stage(slot, storage.prepare(EVERY_TYPE))):
         with pytest.raises(ConfigError, match=r"conflicts with the schema .*\. Rename the file"):
-            check(Slot(path))
+            check(AssetPartition(path))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -352,14 +352,14 @@ def test_a_database_is_called_what_duckdb_calls_it(tmp_path: Path, file: str) ->
 
 def test_names_that_are_staged_are_told_apart_too(own: Own) -> None:
     storage = own.storage()
-    staged = storage.stage(Slot(("Released",)), storage.prepare(EVERY_TYPE))
+    staged = storage.stage(AssetPartition(("Released",)), storage.prepare(EVERY_TYPE))
     with pytest.raises(ConfigError, match="treats their names as identical"):
         storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
-    storage.promote(Slot(("Released",)), staged, b"{}")
+    storage.promote(AssetPartition(("Released",)), staged, b"{}")
     # A writer that ended long ago keeps nobody from its name.
-    storage.stage(Slot(("other",)), storage.prepare(EVERY_TYPE))
+    storage.stage(AssetPartition(("other",)), storage.prepare(EVERY_TYPE))
     own.do("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
-    storage.require_place(Slot(("Other",)))
+    storage.require_place(AssetPartition(("Other",)))
 
 
 # What somebody has put in the way
@@ -388,7 +388,7 @@ def test_a_table_that_somebody_made_while_a_version_was_staged_keeps_no_step_fro
 
 
 def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(own: Own) -> None:
-    storage, slots = own.storage(), {name: Slot(("released",), name) for name in "abc"}
+    storage, slots = own.storage(), {name: AssetPartition(("released",), name) for name in "abc"}
 
     def make(name: str) -> str:
         staged = storage.stage(slots[name], storage.prepare(EVERY_TYPE))
@@ -413,7 +413,7 @@ def test_a_changed_or_unreadable_version_is_not_put_back(node: FakeNode, own: Ow
     assert not own.storage().put_back(RELEASED, digests[0])
     assert shown(own) == 2
     # The node wants the one before back at each start after a rollback: that keeps nobody from writing.
-    node.starts.append(lambda _: StartAnswer("57" * 32, 1, put_back=digests[0]))
+    node.starts.append(lambda _: StartResponse("57" * 32, 1, put_back=digests[0]))
     made_often(node, own, 3)
     assert shown(own) == 3
 
@@ -426,7 +426,7 @@ from pathlib import Path
 import pyarrow as pa
 from comity.steps.storage.duckdb import storage as duckdb_storage
 from comity.steps.storage.duckdb.connection import transaction
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 
 os.umask(0o022)
 
@@ -442,7 +442,7 @@ def killed(connection):
 
 duckdb_storage.transaction = killed
 storage = duckdb_storage.DuckDBStorage(Path(sys.argv[1]))
-storage.stage(Slot(("released",)), storage.prepare(pa.table({"name": ["a secret"] * 100})))
+storage.stage(AssetPartition(("released",)), storage.prepare(pa.table({"name": ["a secret"] * 100})))
 """
 
 

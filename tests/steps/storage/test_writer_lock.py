@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.client import NodeClient, ReadForm
+from comity.node.client import NodeClient, ReadRequest
 from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, unfinished, writer_has_ended
 from comity.steps.storage.disk.locks import WriterLock, is_left, lock_of, part_of
-from comity.steps.storage.files.named_file import NamedFile
+from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.input_asset import finish_recorded
 from fake_node import MEMBER, FakeNode
 
@@ -31,10 +31,14 @@ def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place
     beside, lock = place.stage(path, DATA)
     # However long it takes.
     assert not writer_has_ended(beside, time.time() + 86_401)
-    finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
+    finish_recorded(
+        NodeClient.of_home(node.home), NamedFileStore(path.parent, name=path.name).own("a", ["a"]), ""
+    )
     assert beside.read_bytes() == DATA
     del lock
-    finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
+    finish_recorded(
+        NodeClient.of_home(node.home), NamedFileStore(path.parent, name=path.name).own("a", ["a"]), ""
+    )
     assert staged_in(place) == []
 
 
@@ -47,7 +51,9 @@ def test_what_a_writer_has_staged_that_ends_while_the_node_is_asked_is_left_alon
     writers = [lock]
     del lock
     node.on_read = lambda _: writers.clear()
-    finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
+    finish_recorded(
+        NodeClient.of_home(node.home), NamedFileStore(path.parent, name=path.name).own("a", ["a"]), ""
+    )
     assert (writers, beside.read_bytes()) == ([], DATA)
 
 
@@ -83,13 +89,15 @@ def test_a_record_that_comes_beside_the_question_is_heard_of(node: FakeNode, pla
     path = place.root / "a.csv"
     _, lock = place.stage(path, DATA)
     del lock
-    asked: list[ReadForm] = []
+    asked: list[ReadRequest] = []
 
-    def recorded(form: ReadForm) -> None:
+    def recorded(form: ReadRequest) -> None:
         asked.append(form)
         if len(asked) > 1:
             node.ledger[f"{MEMBER}/a", ""] = (form.digest, "ac" * 32)
 
     node.on_read = recorded
-    finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
+    finish_recorded(
+        NodeClient.of_home(node.home), NamedFileStore(path.parent, name=path.name).own("a", ["a"]), ""
+    )
     assert (path.read_bytes(), unfinished(path), staged_in(place)) == (DATA, [], [])

@@ -11,12 +11,12 @@ import pytest
 from stdnum import luhn
 
 from comity.node.client.column_schemas import FINDINGS_MAX
-from comity.steps.tables.contact_values import ContactSearch, contact_columns
+from comity.steps.tables.contact_values import PiiScanner, contact_columns
 from contact_cases import CARD, CLEAN, FINDINGS, IBAN, MAIL, PHONE
 
 
 def findings(*batches, harmless=()):
-    search = ContactSearch(harmless)
+    search = PiiScanner(harmless)
     for batch in batches:
         search.add(pa.array(batch) if isinstance(batch, list) else batch)
     return search.findings()
@@ -158,7 +158,7 @@ def test_the_advice_of_audit_mode_reads_all_rows():
 @pytest.mark.slow
 def test_clean_text_imports_no_library():
     program = (
-        "import sys, pyarrow; from comity.steps.tables.contact_values import ContactSearch; s = ContactSearch();"
+        "import sys, pyarrow; from comity.steps.tables.contact_values import PiiScanner; s = PiiScanner();"
         "s.add(pyarrow.array(['a', 'a@b.example'])); s.findings();"
         "assert not {'stdnum', 'phonenumbers'} & {*sys.modules}"
     )

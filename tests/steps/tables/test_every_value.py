@@ -15,15 +15,15 @@ import pyarrow as pa
 import pytest
 
 from comity.steps.storage.duckdb.storage import DuckDBStorage
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
-from comity.steps.tables.data_frames import WantedTableType, kind_of, with_kind
+from comity.steps.tables.data_frames import RequestedTableType, kind_of, with_kind
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.original_types import typed
 
 BERLIN = ZoneInfo("Europe/Berlin")
-SLOT = Slot(("released",))
-AS_RETURNED = WantedTableType(kind=None, by_partition=False, columns=None)
+SLOT = AssetPartition(("released",))
+AS_RETURNED = RequestedTableType(kind=None, by_partition=False, columns=None)
 
 
 def chosen(rng: random.Random, rows: int, *values: Any) -> list[Any]:

@@ -15,7 +15,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.pooling.offered_files import read_offered
 from comity.steps.project_stores.stored_content import declared_content
 from comity.steps.tables import parquet_reader
-from comity.steps.tables.arrow import ReadBounds, pa, parse_table, pd, pq, written_table
+from comity.steps.tables.arrow import ReadLimits, pa, parse_table, pd, pq, written_table
 from comity.steps.tables.data_frames import concatenated
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, relation_of
 from comity.steps.tables.table_inspection import seen_at
@@ -56,7 +56,7 @@ def readings(data: bytes, folder: Path) -> list[Any]:
     assert seen is not None
     return [
         parse_table(data, "parquet", as_arrow=True),
-        parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(10**6)),
+        parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(10**6)),
         written_table(data, "parquet"),
         ParquetTable(data).whole(),
         reader_of(ParquetTable(data)).read_all(),

@@ -11,18 +11,18 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ExportTerms
 from comity.protocol.decision_inputs.column_classes import column_key
 from comity.steps.enforcement.restriction import restricted
-from comity.steps.tables.arrow import ReadBounds, arrow_table, parse_table, table_bytes
-from comity.steps.tables.batches import Batches
+from comity.steps.tables.arrow import ReadLimits, arrow_table, parse_table, table_bytes
+from comity.steps.tables.batches import BatchedTable
 from comity.steps.tables.data_frames import (
     ARROW,
     PANDAS,
     POLARS,
     RELATION,
-    WantedTableType,
+    RequestedTableType,
     in_kind,
     own_copy,
 )
@@ -40,7 +40,7 @@ def write(value, permit=FREE):
 
 
 def read(data, kind=PANDAS):
-    return in_kind(parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(10**7)), kind)
+    return in_kind(parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(10**7)), kind)
 
 
 def dump(data):
@@ -57,7 +57,7 @@ def test_a_frame_round_trips(name):
     assert_same(read(write(read(data, ARROW))), frame)
     assert len(read(data, RELATION)) == len(frame)
     assert len(read(data, POLARS)) == len(frame)
-    write_parquet(Batches(table.schema, iter([table[:1], table[1:]])), batched)
+    write_parquet(BatchedTable(table.schema, iter([table[:1], table[1:]])), batched)
     assert batched.getvalue() == data or frame.empty
 
 
@@ -87,7 +87,7 @@ def test_a_csv_error_reports_the_interval_column_and_a_working_fix():
 def test_a_batched_write_reports_the_unsupported_column():
     table = pa.table({"n": [1], "span": pa.array([(1, 2, 3)], pa.month_day_nano_interval())})
     with pytest.raises(UnwritableError, match="Cannot write column 'span'"):
-        write_parquet(Batches(table.schema, iter([table])), io.BytesIO())
+        write_parquet(BatchedTable(table.schema, iter([table])), io.BytesIO())
 
 
 def test_a_csv_file_has_the_index_as_columns():
@@ -107,7 +107,9 @@ def test_lists_of_enums_round_trip():
 def test_partitions_with_different_labels_and_categories_are_joined():
     frames = [pd.DataFrame({year: [1.0], "grade": pd.Categorical([year])}) for year in (2024, 2025)]
     tables = [parse_table(write(frame), "parquet", as_arrow=True) for frame in frames]
-    assert_same(WantedTableType.of(pd.DataFrame, None).joined(tables), pd.concat(frames, ignore_index=True))
+    assert_same(
+        RequestedTableType.of(pd.DataFrame, None).joined(tables), pd.concat(frames, ignore_index=True)
+    )
 
 
 def test_withheld_levels_and_labels_are_not_written():
@@ -127,7 +129,7 @@ def test_withheld_levels_and_labels_are_not_written():
     ],
 )
 def test_categories_of_withheld_rows_are_not_written(grades):
-    permit = replace(FREE, obligations=[TermForm("min_group_rows", {"column": "grade", "rows": 2})])
+    permit = replace(FREE, obligations=[CodedReason("min_group_rows", {"column": "grade", "rows": 2})])
     frame = pd.DataFrame({"grade": grades, "n": 1}).set_index("grade")
     data = write(frame, permit)
     assert str(SECRET) not in dump(data)
@@ -183,4 +185,4 @@ def test_a_dictionary_counts_once_against_the_size_limit():
     data = write(frame := frame.assign(n=1))
     assert_same(read(data), frame)
     with pytest.raises(UnwritableError, match="partner_bytes_max"):
-        parse_table(write(frame[:999]), "parquet", as_arrow=True, bounds=ReadBounds(500_000))
+        parse_table(write(frame[:999]), "parquet", as_arrow=True, bounds=ReadLimits(500_000))

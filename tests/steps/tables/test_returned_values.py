@@ -21,11 +21,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
-from comity.node.client.step_schemas import PermittedOutput, TermForm
+from comity.node.client.step_schemas import CodedReason, PermittedOutput
 from comity.steps.enforcement import restriction
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
-from comity.steps.tables.data_frames import ARROW, WantedTableType
-from comity.steps.tables.formats import Format, UnwritableError
+from comity.steps.tables.data_frames import ARROW, RequestedTableType
+from comity.steps.tables.formats import FileFormat, UnwritableError
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, restricted
 
@@ -36,7 +36,7 @@ ID = 7205759403792793601
 WHOLE = [*(f"Int{bits}" for bits in (8, 16, 32, 64)), *(f"UInt{bits}" for bits in (8, 16, 32, 64))]
 
 
-def again(table: object, form: Format = "parquet", *, as_arrow: bool = False) -> Any:
+def again(table: object, form: FileFormat = "parquet", *, as_arrow: bool = False) -> Any:
     """A table as the next step gets it."""
     return parse_table(table_bytes(arrow_table(table), form), form, as_arrow=as_arrow)
 
@@ -136,7 +136,7 @@ def test_a_column_that_was_cast_has_the_type_that_it_was_cast_to() -> None:
 
 
 def test_restricted_tables_keep_their_types_and_say_nothing_of_what_was_withheld() -> None:
-    at_least = TermForm("min_group_rows", {"column": "site", "rows": 2})
+    at_least = CodedReason("min_group_rows", {"column": "site", "rows": 2})
     output = PermittedOutput("clinic.example/released", "", "restrict", ["id"], False, [at_least])
     frame = pd.DataFrame(
         {
@@ -316,7 +316,7 @@ def test_a_value_far_below_does_not_round_the_identifiers_above(last: object, ki
 def test_partitions_are_joined_only_if_each_value_arrives(
     one: list[object], other: list[object], *, is_joined: bool
 ) -> None:
-    wanted = WantedTableType(ARROW, by_partition=False, columns=None)
+    wanted = RequestedTableType(ARROW, by_partition=False, columns=None)
     tables = [pa.table({"x": one}), pa.table({"x": other})]
     if is_joined:
         joined: Any = wanted.joined(tables)

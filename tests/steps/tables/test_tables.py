@@ -10,22 +10,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.client.step_schemas import ModeForm, PermittedOutput, TermForm, WithheldForm
+from comity.node.client.step_schemas import CodedReason, OutcomeName, PermittedOutput, WithheldData
 from comity.steps.enforcement.restriction import restricted
 from comity.steps.tables.arrow import parse_table, table_bytes
 from comity.steps.tables.column_checks import with_empty_texts
 from comity.steps.tables.data_frames import concatenated
-from comity.steps.tables.formats import Format, UnwritableError
+from comity.steps.tables.formats import FileFormat, UnwritableError
 
 
 def permitted(
-    columns: list[str], *obligations: TermForm, everything: bool = False, mode: ModeForm = "restrict"
+    columns: list[str], *obligations: CodedReason, everything: bool = False, mode: OutcomeName = "restrict"
 ) -> PermittedOutput:
     return PermittedOutput("clinic.example/released", "", mode, columns, everything, list(obligations))
 
 
-def at_least(column: str, rows: int) -> TermForm:
-    return TermForm("min_group_rows", {"column": column, "rows": rows})
+def at_least(column: str, rows: int) -> CodedReason:
+    return CodedReason("min_group_rows", {"column": column, "rows": rows})
 
 
 FREE = permitted([], everything=True, mode="execute")
@@ -57,11 +57,11 @@ def test_where_no_permitted_column_is_there_nothing_is_written() -> None:
 
 
 def test_rows_with_low_or_missing_counts_are_left_out() -> None:
-    least = TermForm("min_count", {"column": "persons", "least": 5})
+    least = CodedReason("min_count", {"column": "persons", "least": 5})
     frame = pd.DataFrame({"site": ["a", "b", "c", "d"], "persons": [7, 4, None, 5]})
     found = restricted(frame, permitted(["site"], least))
     assert found.table.to_pydict() == {"site": ["a", "d"]}
-    assert found.withheld == (WithheldForm("min_count", "persons", 2, ["4", "null"]),)
+    assert found.withheld == (WithheldData("min_count", "persons", 2, ["4", "null"]),)
     # Leaving out a row can make a group too small. Cells of CSV are texts.
     texts = pa.table({"site": ["a", "a", "b", "b"], "persons": ["9", "2", "6", "5"]})
     assert rows_of(texts, permitted(["persons"], least, at_least("site", 2))) == {"persons": ["6", "5"]}
@@ -82,13 +82,13 @@ def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
     """A wide table has a count in each column, and two rules can ask for different numbers in one column."""
     wide = pd.DataFrame({"site": ["a", "b", "c", "d"], "heart": [1, 2, 9, 30], "lung": [None, 12, 3, 40]})
     rules = [("heart", 5), ("lung", 5), ("heart", 10)]
-    terms = [TermForm("min_count", {"column": column, "least": least}) for column, least in rules]
+    terms = [CodedReason("min_count", {"column": column, "least": least}) for column, least in rules]
     found = restricted(wide, permitted(["site"], *terms))
     assert found.table.to_pydict() == {"site": ["d"]}
-    assert found.withheld == (WithheldForm("min_count", "heart", 3, ["1", "2", "9"]),)
+    assert found.withheld == (WithheldData("min_count", "heart", 3, ["1", "2", "9"]),)
     assert restricted(wide, permitted(["site"], *terms[:2])).withheld == (
-        WithheldForm("min_count", "heart", 2, ["1", "2"]),
-        WithheldForm("min_count", "lung", 1, ["3"]),
+        WithheldData("min_count", "heart", 2, ["1", "2"]),
+        WithheldData("min_count", "lung", 1, ["3"]),
     )
 
 
@@ -96,7 +96,7 @@ def test_groups_that_are_too_small_and_rows_without_one_are_left_out() -> None:
     frame = pd.DataFrame({"site": [1.0, 1.0, 2.0, None, float("nan")], "n": [1, 2, 3, 4, 5]})
     found = restricted(frame, permitted(["n"], at_least("site", 2)))
     assert found.table.to_pydict() == {"n": [1, 2]}
-    assert found.withheld == (WithheldForm("min_group_rows", "site", 3, ["2", "null"]),)
+    assert found.withheld == (WithheldData("min_group_rows", "site", 3, ["2", "null"]),)
     table = pa.table({"site": [1.0, 1.0, float("nan"), float("nan")], "n": [1, 2, 3, 4]})
     assert rows_of(table, permitted(["n"], at_least("site", 2))) == {"n": [1, 2]}
 
@@ -241,6 +241,6 @@ def test_a_withheld_column_that_cannot_be_written_does_not_matter() -> None:
         ("csv", b"\xff\xfe\x00"),
     ],
 )
-def test_bytes_that_are_no_table_are_an_error_with_a_name(form: Format, data: bytes) -> None:
+def test_bytes_that_are_no_table_are_an_error_with_a_name(form: FileFormat, data: bytes) -> None:
     with pytest.raises(UnwritableError, match=f"(?i)not a valid {form} file"):
         parse_table(data, form, as_arrow=False)

@@ -13,7 +13,7 @@ import polars as pl
 import comity
 from comity.node.client import NodeClient
 from comity.steps.storage.disk.asset_folder import read_sidecar
-from comity.steps.storage.interfaces import Slot
+from comity.steps.storage.interfaces import AssetPartition
 
 
 def in_warehouse(place, name, mode):
@@ -104,5 +104,5 @@ def carry(place):
 
 def copy_again(place, asset, lineage):
     """The retry of a store. No step can read a version whose voucher has ended."""
-    copies = for_ministry(place).copies("clinic.example", Slot(tuple(asset.split("/"))))
+    copies = for_ministry(place).copies("clinic.example", AssetPartition(tuple(asset.split("/"))))
     copies.make(NodeClient.of_home(place / "clinic"), lineage["target"], None, read_sidecar(copies.own))
